@@ -37,20 +37,35 @@ pub(crate) fn is_ahead(consumers: &Consumers, named: &Named, end: Sequence) -> b
         || consumers.changes_of(named).is_some_and(|changes| changes.has_state_beyond(end))
 }
 
-/// Rolls a consumer back after the stream has lost its newest events. `events` is the range that remains. A
-/// group is also sealed. A note keeps its value, and only the sequence that is saved with it moves back.
+/// Rolls a consumer back after the stream has lost its newest events. `events` is the range that remains.
 pub(crate) fn roll_back(consumers: &Consumers, named: &Named, events: Range<Sequence>) -> Result<(), Error> {
     if named.is_group() {
+        // First limit the group's saved state, and the leases that it has given out, to the remaining events.
         saved::seal(consumers, named, events.end)?;
+        named.cut(events)
     } else if named.is_note() && is_ahead(consumers, named, events.end) {
-        // Replication would hold the note back until the stream had reached the note's sequence again. A
-        // damaged note is reported when it is read.
-        if let Ok(Some((_, value))) = named.load_snapshot() {
-            named.save_snapshot(events.end, &value)?;
-        }
-        return Ok(());
+        move_note_back(named, events.end)
+    } else {
+        named.cut(events)
     }
-    named.cut(events)
+}
+
+/// Saves a note's value again, with the sequence `end`. Otherwise replication would hold the note back until
+/// the stream had reached the note's old sequence again.
+fn move_note_back(note: &Named, end: Sequence) -> Result<(), Error> {
+    // A damaged note is reported when it is read.
+    if let Ok(Some((_, value))) = note.load_snapshot() {
+        note.save_snapshot(end, &value)?;
+    }
+    Ok(())
+}
+
+/// Returns the name under which users know a consumer or a group.
+fn reported_name(named: &Named) -> String {
+    match named.name.strip_prefix(GROUP_PREFIX) {
+        Some(group) => format!("{GROUP_STAGE_PREFIX}{group}"),
+        None => named.name.clone(),
+    }
 }
 
 impl StreamCore {
@@ -65,47 +80,57 @@ impl StreamCore {
         if self.is_standby() { Ok(()) } else { self.adopt_history(end) }
     }
 
-    /// Rolls back the consumers that are ahead of `end`, the end of the stream's events. Also seals all
-    /// groups, so that their earlier leases count only for the events below `end`. A failure doesn't stop the
-    /// other consumers from being rolled back.
+    /// Limits the consumers and the groups' earlier leases to the events below `end`, the end of the stream's
+    /// events. If a consumer can't be rolled back, the others still are, and the first error is returned.
     pub(crate) fn adopt_history(self: &Arc<Self>, end: Sequence) -> Result<(), Error> {
-        let consumers = &self.consumers;
         let mut result = Ok(());
-        consumers.accept_torn_files();
-        for named in consumers.all() {
+        self.consumers.accept_torn_files();
+        for named in self.consumers.all() {
             if named.is_read() {
                 // A consumer that is reading has got its events from this stream.
                 continue;
             }
-            let was_ahead = is_ahead(consumers, &named, end);
-            let first = if was_ahead { self.first_sequence()? } else { 0 };
-            let rolled_back = self.unload_and_roll_back(&named, first..end);
-            // Ignore only the failure to seal a group that isn't ahead, so that a full disk doesn't keep the
-            // stream from opening. A consumer whose files stay ahead could skip events after a restart.
-            let may_fail = named.is_group() && !was_ahead;
-            if !may_fail {
-                result = result.and(rolled_back);
-            }
-            if was_ahead && !named.is_note() {
-                let reported_name = match named.name.strip_prefix(GROUP_PREFIX) {
-                    Some(group) => format!("{GROUP_STAGE_PREFIX}{group}"),
-                    None => named.name.clone(),
-                };
-                lock(&consumers.rolled_back).push(reported_name);
-            }
+            let limited = if is_ahead(&self.consumers, &named, end) {
+                let first = self.first_sequence()?;
+                self.limit_consumer_ahead(&named, first..end)
+            } else {
+                self.limit_consumer_not_ahead(&named, end)
+            };
+            result = result.and(limited);
         }
         result
     }
 
-    /// Rolls a consumer back to the remaining `events`. A group is unloaded first, and announced to the
-    /// replicas afterwards. If its files can't be rolled back, it is sealed in memory.
+    /// Rolls back a consumer that is ahead of the remaining `events`, and lists it for `Stream::rolled_back`.
+    /// A failure always counts, because a consumer whose files stay ahead could skip events after a restart.
+    fn limit_consumer_ahead(self: &Arc<Self>, named: &Named, events: Range<Sequence>) -> Result<(), Error> {
+        let rolled_back = self.unload_and_roll_back(named, events);
+        if !named.is_note() {
+            let name = reported_name(named);
+            lock(&self.consumers.rolled_back).push(name);
+        }
+        rolled_back
+    }
+
+    /// Drops what a consumer still holds of the events from `end` on, such as outcomes or a group's leases,
+    /// although its position and its state aren't ahead.
+    fn limit_consumer_not_ahead(self: &Arc<Self>, named: &Named, end: Sequence) -> Result<(), Error> {
+        let rolled_back = self.unload_and_roll_back(named, 0..end);
+        // Ignore a group's failure, so that a full disk doesn't keep the stream from opening.
+        if named.is_group() { Ok(()) } else { rolled_back }
+    }
+
+    /// Rolls a consumer of an open stream back to the remaining `events`.
     fn unload_and_roll_back(self: &Arc<Self>, named: &Named, events: Range<Sequence>) -> Result<(), Error> {
         let end = events.end;
+        // `replace` first unloads a group, which could otherwise overwrite the changed files.
         let rolled_back = group::replace(self, &named.name, || roll_back(&self.consumers, named, events));
         if named.is_group() {
             if rolled_back.is_err() {
+                // Roll the group back in memory instead. Its next save stores the result.
                 group::seal_in_memory(self, named, end);
             }
+            // Tell the replication code that the group has changed.
             self.notes.announce();
         }
         rolled_back

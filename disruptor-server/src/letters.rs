@@ -174,22 +174,82 @@ fn write_line(text: &mut String, scope: &str, subject: Subject, settlement: Sett
     };
 }
 
+/// Returns the scope, the event's sequence and the settlement in a line of a note, or `None` if the line
+/// holds anything else.
+fn parse_settlement_line(line: &str) -> Option<(&str, Sequence, Settlement)> {
+    let words: Vec<&str> = line.split(' ').collect();
+    let [scope, event, settlement] = words[..] else { return None };
+    Some((scope, event.parse().ok()?, Settlement::parse(settlement)?))
+}
+
+/// Returns the time in a line `@TIME` of a note, or `None` if the line holds anything else.
+fn parse_time_line(line: &str) -> Option<u64> {
+    line.strip_prefix('@')?.parse().ok()
+}
+
+/// Whether a settlement for `scope` applies to a dead letter whose own scope is `letter_scope`.
+fn covers(scope: &str, letter_scope: &str) -> bool {
+    let stage = letter_scope.split('/').next();
+    scope == ALL_STAGES || scope == letter_scope || stage == Some(scope)
+}
+
 impl Note {
-    /// Appends lines to the note, and saves it. `letters` must already reflect these lines, because a note
-    /// with unsaved settlements is rewritten from `letters` instead.
+    /// Saves the note with these new lines. Their settlements must already be in `self.letters`.
     fn save(&mut self, stream: &Stream, index: usize, lines: &str) -> io::Result<()> {
-        if std::mem::take(&mut self.has_unsaved) {
-            let mut text = String::new();
-            for (scope, events) in &self.letters {
-                for (subject, settlement) in events {
-                    write_line(&mut text, scope, *subject, *settlement);
-                }
-            }
-            self.stored = text.into_bytes();
+        if self.has_unsaved {
+            // The stored text may lack more than the new lines, so write all settlements anew.
+            self.stored = self.all_lines().into_bytes();
+            self.has_unsaved = false;
         } else {
             self.stored.extend(lines.as_bytes());
         }
         stream.save_note(&note_name(index), &self.stored).map_err(io::Error::other)
+    }
+
+    /// Returns the lines for all settlements of this note.
+    fn all_lines(&self) -> String {
+        let mut text = String::new();
+        for (scope, events) in &self.letters {
+            for (subject, settlement) in events {
+                write_line(&mut text, scope, *subject, *settlement);
+            }
+        }
+        text
+    }
+}
+
+/// The content of the file `settled`, which earlier versions wrote.
+struct OldFile {
+    /// The settlements, by the number of their dead letter.
+    by_number: BTreeMap<Sequence, Settlement>,
+    written_at_latest: SystemTime,
+}
+
+impl OldFile {
+    fn read(file: &mut std::fs::File) -> io::Result<Self> {
+        let written_at_latest = file.metadata()?.modified()? + FILE_TIME_PRECISION;
+        let mut text = String::new();
+        file.read_to_string(&mut text)?;
+        let by_number = text.split_inclusive('\n').filter_map(Self::parse_line).collect();
+        Ok(Self { by_number, written_at_latest })
+    }
+
+    /// Returns the dead letter's number and the settlement in a line, which must end with its newline.
+    fn parse_line(line: &str) -> Option<(Sequence, Settlement)> {
+        // A crash may have truncated a line. That line's dead letter then counts as open, but resending it
+        // doesn't publish a duplicate.
+        let complete = line.strip_suffix('\n')?;
+        let (number, settlement) = complete.split_once(' ')?;
+        Some((number.parse().ok()?, Settlement::parse(settlement)?))
+    }
+
+    /// Returns what the file says was done about a dead letter, if anything.
+    fn find(&self, letter: &DeadLetter<'_>) -> Option<Settlement> {
+        if letter.time > self.written_at_latest {
+            // The replica was replaced after the file was written, so the file's numbers don't apply.
+            return None;
+        }
+        self.by_number.get(&letter.number).copied()
     }
 }
 
@@ -202,32 +262,17 @@ impl Known {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(known),
             file => file?,
         };
-        let mut text = String::new();
-        let written_at_latest = file.metadata()?.modified()? + FILE_TIME_PRECISION;
-        file.read_to_string(&mut text)?;
-        // A crash may have truncated a line. That line's dead letter then counts as open, but resending it
-        // doesn't publish a duplicate.
-        let parse_line = |line: &str| {
-            let (number, settlement) = line.strip_suffix('\n')?.split_once(' ')?;
-            Some((number.parse().ok()?, Settlement::parse(settlement)?))
-        };
-        let by_number: BTreeMap<Sequence, _> = text.split_inclusive('\n').filter_map(parse_line).collect();
-        let add = |letter: &DeadLetter<'_>| {
-            // If a dead letter is newer than the file, the replica was replaced after the file was written,
-            // and the file's numbers don't apply.
-            if let Some(settlement) = by_number.get(&letter.number)
-                && letter.time <= written_at_latest
-            {
-                known.add(
-                    letter.consumer,
-                    Subject { sequence: letter.event.sequence, time: None },
-                    *settlement,
-                );
-                known.notes[note_index(letter.event.sequence)].has_unsaved = true;
-            }
-        };
-        letters.read(0, add).map_err(io::Error::other)?;
+        let old_file = OldFile::read(&mut file)?;
+        letters.read(0, |letter| known.add_from_file(&old_file, letter)).map_err(io::Error::other)?;
         Ok(known)
+    }
+
+    /// Records in memory the file's settlement for this dead letter, if it has one.
+    fn add_from_file(&mut self, old_file: &OldFile, letter: &DeadLetter<'_>) {
+        let Some(settlement) = old_file.find(letter) else { return };
+        let sequence = letter.event.sequence;
+        self.add(letter.consumer, Subject { sequence, time: None }, settlement);
+        self.notes[note_index(sequence)].has_unsaved = true;
     }
 
     /// Returns what was done about a letter, if anything. A resend of its event to all stages outranks the
@@ -266,7 +311,8 @@ impl Known {
     fn add(&mut self, scope: &str, subject: Subject, settlement: Settlement) {
         let events = self.notes[note_index(subject.sequence)].letters.entry(scope.to_owned()).or_default();
         // A dismissed dead letter can still be resent, but a resent dead letter can't be dismissed.
-        if settlement != Settlement::Dismissed || !events.contains_key(&subject) {
+        let comes_too_late = settlement == Settlement::Dismissed && events.contains_key(&subject);
+        if !comes_too_late {
             events.insert(subject, settlement);
         }
         self.remove_open_letters(scope, subject);
@@ -277,12 +323,9 @@ impl Known {
         let Subject { sequence, time } = subject;
         // A line without a time is about the first event that failed with its sequence.
         let time = time.or(self.first_times.get(&sequence).copied());
-        let covers = |letter_scope: &str| {
-            let stage = letter_scope.split('/').next();
-            scope == ALL_STAGES || scope == letter_scope || stage == Some(scope)
-        };
         let Some(open) = self.open.get_mut(&sequence) else { return };
-        for letter in open.extract_if(.., |letter| covers(&letter.scope) && time == Some(letter.time)) {
+        let is_settled = |letter: &mut OpenLetter| covers(scope, &letter.scope) && time == Some(letter.time);
+        for letter in open.extract_if(.., is_settled) {
             self.open_numbers.remove(&letter.number);
         }
         if open.is_empty() {
@@ -312,17 +355,16 @@ impl Known {
         Ok(())
     }
 
-    /// Records the settlements in the lines of a note. A line with `@` gives the time for the next line only.
+    /// Records the settlements in the lines of a note.
     fn add_lines(&mut self, text: &str) {
-        let mut time = None;
+        let mut previous_line = "";
         for line in text.lines() {
-            if let [scope, event, settlement] = line.split(' ').collect::<Vec<_>>()[..]
-                && let Ok(sequence) = event.parse()
-                && let Some(settlement) = Settlement::parse(settlement)
-            {
+            if let Some((scope, sequence, settlement)) = parse_settlement_line(line) {
+                // The event's time is in the line before, unless an earlier version wrote the settlement.
+                let time = parse_time_line(previous_line);
                 self.add(scope, Subject { sequence, time }, settlement);
             }
-            time = line.strip_prefix('@').and_then(|time| time.parse().ok());
+            previous_line = line;
         }
     }
 
@@ -342,6 +384,35 @@ impl Known {
             }
         });
         read.map_err(io::Error::other)
+    }
+
+    /// Charges the dead letters that have been read to the stream's memory budget. The stages and groups stop
+    /// adding dead letters once this has exhausted the budget.
+    fn charge_memory(&mut self, stream: &Stream) {
+        let open = self.open_numbers.len();
+        let settled = self.next as usize - open;
+        let memory = self.memory.get_or_insert_with(|| stream.memory().empty(Use::Outcomes));
+        memory.resize(open * OPEN_LETTER_BYTES + settled * SETTLED_LETTER_BYTES);
+    }
+
+    /// Returns a summary of the unsettled dead letters, or `None` if there are none.
+    fn summarize(&mut self, letters: &DeadLetters) -> io::Result<Option<OpenLetters>> {
+        let open = &self.open_numbers;
+        let count = open.len() as u64;
+        let (Some(&oldest), Some(&newest)) = (open.first(), open.last()) else { return Ok(None) };
+        // The summary is cached, because building it reads two dead letters.
+        if let Some(cached) = &self.summary
+            && cached.oldest == oldest
+            && cached.newest == newest
+        {
+            return Ok(Some(OpenLetters { count, ..cached.letters.clone() }));
+        }
+        let since = read_letter(letters, oldest, |letter| letter.time)?;
+        let last =
+            read_letter(letters, newest, |letter| (letter.consumer.to_owned(), letter.reason.to_owned()))?;
+        let summary = OpenLetters { count, since, last };
+        self.summary = Some(Summary { oldest, newest, letters: summary.clone() });
+        Ok(Some(summary))
     }
 }
 
@@ -379,11 +450,7 @@ impl Settled {
             }
         };
         known.refresh(&self.stream, letters)?;
-        // The stages and groups stop adding dead letters once this reservation has exhausted the budget.
-        let all = known.next as usize;
-        let open = known.open_numbers.len();
-        let memory = known.memory.get_or_insert_with(|| self.stream.memory().empty(Use::Outcomes));
-        memory.resize(open * OPEN_LETTER_BYTES + (all - open) * SETTLED_LETTER_BYTES);
+        known.charge_memory(&self.stream);
         Ok(guard)
     }
 
@@ -444,19 +511,7 @@ impl Settled {
         };
         let mut guard = self.current(&letters)?;
         let known = guard.as_mut().expect("it was just read");
-        let open = &known.open_numbers;
-        let count = open.len() as u64;
-        let (Some(&oldest), Some(&newest)) = (open.first(), open.last()) else { return Ok(None) };
-        // The summary is cached, because building it reads two dead letters.
-        let is_current = |summary: &Summary| summary.oldest == oldest && summary.newest == newest;
-        if !known.summary.as_ref().is_some_and(is_current) {
-            let since = read_letter(&letters, oldest, |letter| letter.time)?;
-            let last = read_letter(&letters, newest, |letter| {
-                (letter.consumer.to_owned(), letter.reason.to_owned())
-            })?;
-            known.summary = Some(Summary { oldest, newest, letters: OpenLetters { count, since, last } });
-        }
-        Ok(known.summary.as_ref().map(|summary| OpenLetters { count, ..summary.letters.clone() }))
+        known.summarize(&letters)
     }
 }
 

@@ -62,31 +62,36 @@ impl Recent {
     /// Returns the records after the one with the checksum `from`, up to and including the one with the
     /// checksum `to`, or `None` unless all `count` of them are cached. The record `to` and all before it
     /// leave the cache.
-    ///
-    /// The cache may also hold records that JetStream has rejected, but none of them is returned. The leader
-    /// announces only checksums of accepted records, and each checksum also covers all earlier records.
     pub(super) fn take(&self, from: u32, to: u32, count: u64) -> Option<Vec<Stored>> {
         let mut cache = lock(&self.cache);
         let last = cache.records.iter().rposition(|it| it.stamp.checksum() == Some(to))?;
-        let mut chain = Vec::new();
-        // Follow the links backwards, which skips the records that JetStream has rejected.
-        let mut wanted = to;
-        for record in cache.records.drain(..=last).rev() {
-            if wanted == from {
-                break;
-            }
-            if let Some(link) = record.stamp.link
-                && link.own == wanted
-            {
-                wanted = link.previous;
-                chain.push(record);
-            }
-        }
+        // The chain has no record that JetStream has rejected: the leader announces only checksums of
+        // accepted records, and each checksum also covers all earlier records.
+        let chain = find_chain(cache.records.drain(..=last), from, to);
         cache.fit();
-        chain.reverse();
-        let is_complete = wanted == from && chain.len() as u64 == count;
-        is_complete.then_some(chain)
+        chain.filter(|records| records.len() as u64 == count)
     }
+}
+
+/// Returns the records that lead from the checksum `from` (exclusive) to the checksum `to`, oldest first, or
+/// `None` if one of them is missing.
+fn find_chain(records: impl DoubleEndedIterator<Item = Stored>, from: u32, to: u32) -> Option<Vec<Stored>> {
+    let mut chain = Vec::new();
+    // A record names only the checksum of its predecessor, so the search goes from the newest to the oldest.
+    let mut wanted = to;
+    for record in records.rev() {
+        if wanted == from {
+            break;
+        }
+        if let Some(link) = record.stamp.link
+            && link.own == wanted
+        {
+            wanted = link.previous;
+            chain.push(record);
+        }
+    }
+    chain.reverse();
+    (wanted == from).then_some(chain)
 }
 
 #[cfg(test)]

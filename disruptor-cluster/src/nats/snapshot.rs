@@ -70,23 +70,11 @@ impl Snapshot {
         checkpoint: &NatsCheckpoint,
         is_paged: bool,
     ) -> Result<Vec<u8>, Error> {
-        // Omit states that are ahead of the snapshot's last event. They reach the replica later, through the
-        // log.
-        let states = source.all_states()?.into_iter().filter(|state| state.next <= checkpoint.next);
-        let snapshot = Self {
-            log: checkpoint.log,
-            next: checkpoint.next,
-            leader: checkpoint.leader.clone(),
-            is_interrupted: checkpoint.is_interrupted,
-            progress: source.all_progress(checkpoint.next).into_iter().map(Into::into).collect(),
-            states: states.map(|state| (state.consumer, state.next, state.bytes)).collect(),
-            timers: source.old_timers()?,
-            term: None,
-            next_letter: None,
-        };
-        let Letters { stored, has_more } = match is_paged {
-            true => Letters::read(source, 0)?,
-            false => Letters { stored: source.dead_letters(0, usize::MAX)?, has_more: false },
+        let snapshot = Self::read_original_fields(source, checkpoint)?;
+        let Letters { stored, has_more } = if is_paged {
+            Letters::read(source, 0)?
+        } else {
+            Letters { stored: source.dead_letters(0, usize::MAX)?, has_more: false }
         };
         let next_letter = has_more.then_some(stored.len() as Sequence);
         let term = TermSnapshot {
@@ -96,25 +84,50 @@ impl Snapshot {
             end: source.limit(),
             dead_letters: stored,
         };
-        // Newer fields follow `snapshot` as separate values, so that earlier versions can still decode it.
         // `TermSnapshot` encodes only the term's first fields, so the whole term follows as JSON.
         let whole_term = serde_json::to_string(&term.term).expect("it is plain data");
+        // Newer fields follow `snapshot` as separate values, so that earlier versions can still decode it.
         Ok(rpc::encode(&(snapshot, term, next_letter, whole_term)))
     }
 
-    /// Asks the leader for a snapshot. Returns `None` if no leader responds.
+    /// Returns a snapshot of the leader's stream with only the fields that all versions can decode.
+    fn read_original_fields(source: &Source, checkpoint: &NatsCheckpoint) -> Result<Self, Error> {
+        // Omit states that are ahead of the snapshot's last event. They reach the replica later, through the
+        // log.
+        let states = source.all_states()?.into_iter().filter(|state| state.next <= checkpoint.next);
+        Ok(Self {
+            log: checkpoint.log,
+            next: checkpoint.next,
+            leader: checkpoint.leader.clone(),
+            is_interrupted: checkpoint.is_interrupted,
+            progress: source.all_progress(checkpoint.next).into_iter().map(Into::into).collect(),
+            states: states.map(|state| (state.consumer, state.next, state.bytes)).collect(),
+            timers: source.old_timers()?,
+            term: None,
+            next_letter: None,
+        })
+    }
+
+    /// Asks the leader for a snapshot. Returns `None` if no leader responds with a valid one.
     pub(super) async fn fetch(rpc: &Rpc) -> Option<Self> {
         let bytes = download(rpc, &(Ask::Snapshot, WANTS_PAGES)).await?;
-        let (snapshot, rest) = postcard::take_from_bytes(&bytes).ok()?;
-        // Leaders of earlier versions append fewer values, or none.
-        let Ok((mut term, rest)) = postcard::take_from_bytes::<TermSnapshot>(rest) else {
+        Self::decode(&bytes)
+    }
+
+    /// Decodes the four values that `take` encodes: the snapshot, its `TermSnapshot`, `next_letter`, and the
+    /// whole term. Leaders of earlier versions send only the first value, or the first few.
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        let (snapshot, rest) = postcard::take_from_bytes::<Self>(bytes).ok()?;
+        let Ok((mut term_snapshot, rest)) = postcard::take_from_bytes::<TermSnapshot>(rest) else {
             return Some(snapshot);
         };
-        let (next_letter, whole_term) = rpc::decode_both::<_, String>(rest).unwrap_or_default();
+        let (next_letter, whole_term) =
+            rpc::decode_both::<Option<Sequence>, String>(rest).unwrap_or_default();
         if let Some(json) = whole_term {
-            term.term = serde_json::from_str(&json).ok()?;
+            // So far, the term has only its first fields.
+            term_snapshot.term = serde_json::from_str(&json).ok()?;
         }
-        Some(Self { term: Some(term), next_letter, ..snapshot })
+        Some(Self { term: Some(term_snapshot), next_letter, ..snapshot })
     }
 }
 

@@ -69,39 +69,37 @@ pub(super) struct Check<'a> {
 }
 
 impl<'a> Check<'a> {
-    /// Begins the check of a condition: joins the stream's queue, starts tracking the keys of uncommitted
-    /// events, and finds the last committed event of the condition's key, or else of the stream. `send`
-    /// completes the check.
+    /// Begins the check of a condition, by finding the last committed event of its key, or else of the
+    /// stream. `send` completes the check.
     pub(super) fn begin(
         core: &'a StreamCore,
         inlet: &mut Inlet,
         condition: Condition<'a>,
     ) -> Result<Self, PublishError> {
         let queue = Arc::clone(inlet.open_queue(core)?);
+        // Make publishers record the keys of their uncommitted events, which `send` must see.
         let tracked_from = core.in_flight.track(|| queue.next_sequence());
-        // The check may have to wait for the commit of events that linger.
+        // The check may have to wait for the commit of events whose sync was put off.
         core.hurry();
-        let mut records = core.in_flight.records();
-        let committed = core.signal.committed();
-        records.begin_check(committed);
-        drop(records);
-        // The keys of the events below `tracked_from` weren't recorded. A journal failure may have lost some
-        // of these events, so count only those that exist.
-        let unrecorded_end = tracked_from.min(queue.next_sequence());
-        // A check of a key must wait for the commit of these events, and of all events before this queue.
-        let untracked_end = unrecorded_end.max(queue.base);
-        let has_untracked = committed < untracked_end;
+        let committed = register_check(core);
+        let has_untracked = committed < end_of_untracked(&queue, tracked_from);
         let actual = if committed > 0 { Some(committed - 1) } else { None };
         // The value is built before the lookup, so that its `drop` ends the check if the lookup fails.
         let mut check = Self { core, queue, condition, committed, actual, first_retained: 0, has_untracked };
         if let Some(key) = condition.key {
-            let count = 1;
-            let found = core.find_last(key, committed, count);
-            let found = found.map_err(|error| PublishError::Unavailable { reason: error.to_string() })?;
-            check.actual = found.sequence;
-            check.first_retained = found.first_retained;
+            check.look_up(key)?;
         }
         Ok(check)
+    }
+
+    /// Sets `actual` to the last committed event of this key, and notes how far back the stream reaches.
+    fn look_up(&mut self, key: &str) -> Result<(), PublishError> {
+        let count = 1;
+        let found = self.core.find_last(key, self.committed, count);
+        let found = found.map_err(|error| PublishError::Unavailable { reason: error.to_string() })?;
+        self.actual = found.sequence;
+        self.first_retained = found.first_retained;
+        Ok(())
     }
 
     /// Adapts the condition to the retry of a partly stored request. `last` is the last event that the
@@ -113,30 +111,51 @@ impl<'a> Check<'a> {
 
     /// Checks that the condition holds for the committed events.
     fn compare_with_committed(&self) -> Result<(), PublishError> {
-        let Condition { last, ignores_removed, .. } = self.condition;
-        if last.is_some_and(|last| (self.committed..self.queue.next_sequence()).contains(&last)) {
-            // The expected event isn't committed yet. `Full` makes the caller repeat the check.
+        if self.expects_uncommitted() {
+            // `Full` makes the caller repeat the check.
             return Err(PublishError::Full);
         }
-        let may_have_expired = self.actual.is_none() && self.first_retained > 0;
-        let asks_only_for_retained = ignores_removed && last.is_none();
-        if may_have_expired && !asks_only_for_retained {
+        if self.depends_on_removed() {
             return Err(PublishError::HistoryRemoved { first: self.first_retained });
         }
-        if self.actual != last {
+        if self.actual != self.condition.last {
             return Err(PublishError::Conflict { actual: self.actual });
         }
         Ok(())
     }
 
+    /// Whether the event that the condition expects is published, but wasn't committed when the check began.
+    fn expects_uncommitted(&self) -> bool {
+        let Some(expected) = self.condition.last else { return false };
+        (self.committed..self.queue.next_sequence()).contains(&expected)
+    }
+
+    /// Whether the result depends on events that retention has removed.
+    fn depends_on_removed(&self) -> bool {
+        let asks_only_for_retained = self.condition.ignores_removed && self.condition.last.is_none();
+        if asks_only_for_retained {
+            return false;
+        }
+        // If the key has no retained event, its last event may be among the removed ones.
+        self.actual.is_none() && self.first_retained > 0
+    }
+
+    /// Whether an event that the check hasn't looked at may change the result. The queue must be locked, and
+    /// `next` is its next sequence.
+    fn depends_on_uncommitted(&self, next: Sequence) -> bool {
+        match self.condition.key {
+            // An event whose key wasn't recorded may have any key.
+            Some(_) if self.has_untracked => true,
+            Some(key) => self.core.in_flight.records().has_key(key, self.queue.epoch, self.committed),
+            // Any newer event changes the stream's last event.
+            None => next != self.committed,
+        }
+    }
+
     /// Appends encoded events if the condition holds. Returns [`PublishError::Full`] if the check must be
     /// repeated, because the result depends on uncommitted events or the queue has no room.
     pub(super) fn send(self, stored: &mut Vec<u8>, ends: &[usize]) -> Result<Sent, PublishError> {
-        // In the frame, each event also has its length.
-        let bytes = stored.len() + ends.len() * size_of::<u32>();
-        if bytes > MAX_APPEND_BYTES {
-            return Err(PublishError::TooLarge { bytes, most: MAX_APPEND_BYTES });
-        }
+        check_size(stored, ends)?;
         self.compare_with_committed()?;
         let core = self.core;
         let queue = &*self.queue;
@@ -144,13 +163,8 @@ impl<'a> Check<'a> {
         // If the queue has closed, the next attempt joins the new queue, or reports the journal's failure.
         let mut appender =
             core.make_room_for(queue, Encoded::new(stored, ends), waits).or(Err(PublishError::Full))?;
-        let depends_on_uncommitted = match self.condition.key {
-            Some(key) => {
-                self.has_untracked || core.in_flight.records().has_key(key, queue.epoch, self.committed)
-            }
-            None => appender.next_sequence() != self.committed,
-        };
-        if depends_on_uncommitted {
+        // The appender holds the queue's lock, so no event can get between this check and the append.
+        if self.depends_on_uncommitted(appender.next_sequence()) {
             return Err(PublishError::Full);
         }
         if ends.is_empty() {
@@ -161,6 +175,33 @@ impl<'a> Check<'a> {
         let first = appender.finish(ends.len(), Duration::ZERO);
         Ok(Sent { epoch: queue.epoch, first: Some(first) })
     }
+}
+
+/// Returns the committed sequence, and keeps the recorded keys from there on until the `Check` is dropped.
+fn register_check(core: &StreamCore) -> Sequence {
+    let mut records = core.in_flight.records();
+    let committed = core.signal.committed();
+    records.begin_check(committed);
+    committed
+}
+
+/// Returns the end of the events whose keys a check can't see, and whose commit it must therefore wait for.
+fn end_of_untracked(queue: &Queue, tracked_from: Sequence) -> Sequence {
+    // The keys of the events below `tracked_from` weren't recorded. A journal failure may have lost some of
+    // these events, so count only those that exist.
+    let unrecorded_end = tracked_from.min(queue.next_sequence());
+    // The check doesn't see the keys of the events before this queue either.
+    unrecorded_end.max(queue.base)
+}
+
+/// Fails if the encoded events are too large for one frame of the journal.
+fn check_size(stored: &[u8], ends: &[usize]) -> Result<(), PublishError> {
+    // In the frame, each event also has its length.
+    let bytes = stored.len() + ends.len() * size_of::<u32>();
+    if bytes > MAX_APPEND_BYTES {
+        return Err(PublishError::TooLarge { bytes, most: MAX_APPEND_BYTES });
+    }
+    Ok(())
 }
 
 impl Drop for Check<'_> {

@@ -33,15 +33,47 @@ impl Tally {
     }
 }
 
+/// Why a batch reads no further event.
+enum StopCause {
+    /// The batch has reached a limit, or the next event can't be read now.
+    End,
+    /// The task has deferred the next event.
+    Deferred,
+    /// Retention has removed the event at which the batch begins. `first` is the oldest that is left.
+    Removed { first: Sequence },
+}
+
 impl<T: Task> Supervisor<T> {
-    /// Offers the next events to the task, until it has taken `max_events`, is full or defers one, and then
-    /// finishes the batch. Returns false if there are no events.
+    /// Offers the task a batch of up to `max_events`, and finishes it. Returns false if there are no events.
     pub(super) fn handle_batch(&mut self, max_events: usize, now: Instant) -> Result<bool, Failure> {
         let begin = self.batch.begin;
+        // The events in `isolated` are retried one at a time.
         let max_events = if self.isolated.contains(&begin) { 1 } else { max_events };
-        let end = self.end_of_batch();
         let mut tally = Tally { counts: self.handled.counts, withheld: 0, last_taken: begin };
-        let mut is_deferred = false;
+        let cause = self.fill_batch(max_events, now, &mut tally)?;
+        let is_empty = self.consumer.next == begin;
+        match cause {
+            StopCause::Removed { first } => self.expire(first)?,
+            StopCause::End if is_empty => return Ok(false),
+            StopCause::Deferred if is_empty => self.progress.end_batch(),
+            StopCause::End | StopCause::Deferred => {
+                self.finish_batch(tally)?;
+                self.progress.end_batch();
+            }
+        }
+        Ok(true)
+    }
+
+    /// Reads events and offers them to the task, until the batch must end. Returns why it has stopped.
+    #[inline]
+    fn fill_batch(
+        &mut self,
+        max_events: usize,
+        now: Instant,
+        tally: &mut Tally,
+    ) -> Result<StopCause, Failure> {
+        let begin = self.batch.begin;
+        let end = self.end_of_batch();
         while self.consumer.next < end {
             let sequence = self.consumer.next;
             let found = match self.consumer.read_next(&self.named) {
@@ -50,39 +82,52 @@ impl<T: Task> Supervisor<T> {
                 // Finish the events that were already read. The next batch starts at this event, and handles
                 // the error.
                 Err(_) if sequence > begin => break,
-                Err(ConsumeError::Gone { first, .. }) => return self.expire(first).map(|()| true),
+                Err(ConsumeError::Gone { first, .. }) => return Ok(StopCause::Removed { first }),
                 Err(error) => return Err(wait(error)),
             };
             if sequence == begin {
                 self.progress.begin_batch(now);
             }
-            match found {
-                Found::Withheld => tally.counts.filtered += 1,
-                Found::Dead => tally.counts.dead += 1,
-                Found::Rejected => is_deferred = self.offer_rejected(sequence, &mut tally)?,
-                Found::Event => is_deferred = self.offer(sequence, &mut tally)?,
-            }
+            let is_deferred = self.offer_or_count(found, sequence, tally)?;
             if is_deferred {
+                // The next batch reads this event again.
                 self.consumer.next = sequence;
-                break;
+                return Ok(StopCause::Deferred);
             }
-            // If the batch has taken nothing yet, end it after a dead letter, so that the position moves past
-            // the dead letter. Otherwise, when many consecutive events fail, each batch would reread all
-            // earlier dead letters.
-            let has_passed_dead_letter = found == Found::Dead && self.batch.taken == 0;
-            if has_passed_dead_letter || self.batch.taken >= max_events || self.task.is_full() {
+            if self.batch_ends_after(found, max_events) {
                 break;
             }
         }
-        let has_advanced = self.consumer.next != begin;
-        if !has_advanced && !is_deferred {
-            return Ok(false);
+        Ok(StopCause::End)
+    }
+
+    /// Offers an event to the task, or only counts it if it is withheld or dead. Returns true if the task
+    /// defers the event.
+    #[inline]
+    fn offer_or_count(
+        &mut self,
+        found: Found,
+        sequence: Sequence,
+        tally: &mut Tally,
+    ) -> Result<bool, Failure> {
+        match found {
+            Found::Event => return self.offer(sequence, tally),
+            Found::Rejected => return self.offer_rejected(sequence, tally),
+            Found::Withheld => tally.counts.filtered += 1,
+            Found::Dead => tally.counts.dead += 1,
         }
-        if has_advanced {
-            self.finish_batch(tally)?;
+        Ok(false)
+    }
+
+    /// Whether the batch must end after the event that was just `found`.
+    #[inline]
+    fn batch_ends_after(&self, found: Found, max_events: usize) -> bool {
+        if found == Found::Dead && self.batch.taken == 0 {
+            // Let the position move past the dead letter. Otherwise, when many consecutive events fail, each
+            // batch would reread all earlier dead letters.
+            return true;
         }
-        self.progress.end_batch();
-        Ok(true)
+        self.batch.taken >= max_events || self.task.is_full()
     }
 
     /// Returns the exclusive end of the sequences that the batch may read. A batch never crosses the end of a
@@ -144,46 +189,62 @@ impl<T: Task> Supervisor<T> {
         Ok(false)
     }
 
-    /// Lets the task complete the batch, and records the events that the task rejects or dead-letters only
-    /// now. Then moves the position past the batch. A replay leaves the position alone, because its events
-    /// are counted already.
+    /// Lets the task complete the batch, and then moves the position past it, unless the batch is a replay.
     #[inline]
     fn finish_batch(&mut self, mut tally: Tally) -> Result<(), Failure> {
         let position = self.handled.position;
-        let begin = self.batch.begin;
         let next = self.consumer.next;
-        self.batch.suspect = match self.batch.taken {
-            0 => Suspect::None,
-            1 => Suspect::Event(tally.last_taken),
-            _ => Suspect::Among(begin..next),
-        };
-        let refused = self.task.finish()?;
-        self.batch.suspect = Suspect::None;
-        for (sequence, outcome) in refused {
-            let is_replayed = sequence < position;
-            if is_replayed {
-                continue;
+        for (sequence, outcome) in self.call_finish(tally.last_taken)? {
+            // An event below the position is only replayed, and keeps its first outcome.
+            if sequence >= position {
+                self.refuse_passed(sequence, outcome, &mut tally)?;
             }
-            match &outcome {
-                Outcome::Dead(reason) => {
-                    self.progress.set_error(reason.clone());
-                    tally.counts.dead += 1;
-                }
-                Outcome::Rejected(_) => tally.count_rejected(),
-                Outcome::Handled | Outcome::Withheld { .. } => continue,
-            }
-            // The event was counted as passed when the task took it.
-            tally.counts.passed -= 1;
-            self.refuse(sequence, outcome)?;
         }
         self.snapshots.count(self.batch.taken);
-        if begin < position {
+        let is_replay = self.batch.begin < position;
+        if is_replay {
+            // These events are counted already.
             assert!(next <= position, "a batch of a replay has no new events");
             self.progress.set_replaying(position - next);
         } else {
             self.pass_to(Mark { position: next, counts: tally.counts }, tally.withheld);
         }
         Ok(())
+    }
+
+    /// Calls the task's `finish`, and returns the events that it rejects or dead-letters only now.
+    #[inline]
+    fn call_finish(&mut self, last_taken: Sequence) -> Result<Vec<(Sequence, Outcome)>, Failure> {
+        // If the task fails now, the events that it has taken are blamed.
+        self.batch.suspect = match self.batch.taken {
+            0 => Suspect::None,
+            1 => Suspect::Event(last_taken),
+            _ => Suspect::Among(self.batch.begin..self.consumer.next),
+        };
+        let refused = self.task.finish()?;
+        self.batch.suspect = Suspect::None;
+        Ok(refused)
+    }
+
+    /// Records and counts that the task has rejected or dead-lettered an event that it had passed at first.
+    #[inline]
+    fn refuse_passed(
+        &mut self,
+        sequence: Sequence,
+        outcome: Outcome,
+        tally: &mut Tally,
+    ) -> Result<(), Failure> {
+        match &outcome {
+            Outcome::Dead(reason) => {
+                self.progress.set_error(reason.clone());
+                tally.counts.dead += 1;
+            }
+            Outcome::Rejected(_) => tally.count_rejected(),
+            Outcome::Handled | Outcome::Withheld { .. } => return Ok(()),
+        }
+        // The event was counted as passed when the task took it.
+        tally.counts.passed -= 1;
+        self.refuse(sequence, outcome)
     }
 
     /// Moves the position past events that are finished. `withheld` is how many of them the task itself has

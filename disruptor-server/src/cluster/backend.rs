@@ -40,25 +40,32 @@ pub(super) fn find_peers(options: &ClusterOptions, data: &Path) -> io::Result<Op
         return Ok(options.peers.clone());
     }
     let directory = data.join(DIRECTORY);
-    let peers_unknown = |cause: &dyn std::fmt::Display| {
-        io::Error::other(format!(
-            "this server runs on Raft, but {cause}; start it with `--node` and `--peers`"
-        ))
-    };
     match files::read_sealed(&directory.join(PEERS_FILE)) {
-        Ok(text) => serde_json::from_slice(&text)
-            .map(Some)
-            .map_err(|error| peers_unknown(&format_args!("{DIRECTORY}/{PEERS_FILE} is damaged: {error}"))),
-        Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-            Err(peers_unknown(&format_args!("{DIRECTORY}/{PEERS_FILE} is damaged")))
-        }
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            // Only a server that has run on Raft has a replica of the list.
-            let has_run_on_raft = directory.join("list").exists();
-            if has_run_on_raft { Err(peers_unknown(&"it has no peers")) } else { Ok(None) }
-        }
-        Err(error) => Err(error),
+        Ok(text) => parse_peers(&text).map(Some),
+        Err(error) => match error.kind() {
+            io::ErrorKind::NotFound if has_run_on_raft(&directory) => Err(peers_unknown("it has no peers")),
+            io::ErrorKind::NotFound => Ok(None),
+            io::ErrorKind::InvalidData => {
+                Err(peers_unknown(format_args!("{DIRECTORY}/{PEERS_FILE} is damaged")))
+            }
+            _ => Err(error),
+        },
     }
+}
+
+fn parse_peers(text: &[u8]) -> io::Result<Peers> {
+    serde_json::from_slice(text)
+        .map_err(|error| peers_unknown(format_args!("{DIRECTORY}/{PEERS_FILE} is damaged: {error}")))
+}
+
+/// Whether the Raft node's directory has a replica of the pipeline list, which only running on Raft creates.
+fn has_run_on_raft(directory: &Path) -> bool {
+    directory.join("list").exists()
+}
+
+/// Returns the error for a server on Raft that can't tell its peers.
+fn peers_unknown(cause: impl std::fmt::Display) -> io::Error {
+    io::Error::other(format!("this server runs on Raft, but {cause}; start it with `--node` and `--peers`"))
 }
 
 fn write_peers(directory: &Path, peers: &Peers) -> io::Result<()> {
@@ -83,6 +90,12 @@ pub(super) fn start_raft(
     settings.gossip_with_peers(&raft, own);
     raft.bind.get_or_insert(own);
     Backend::start(raft)
+}
+
+fn log_recovery(recovered: &Recovered) {
+    let Recovered { name, node, .. } = recovered;
+    let what = if name.is_empty() { "the pipeline list".to_owned() } else { format!("pipeline `{name}`") };
+    log(format_args!("{what}: recovered from the replica on `{node}`"));
 }
 
 impl Cluster {
@@ -115,15 +128,21 @@ impl Cluster {
         }
         // The file decides: after a crash from here on, the server starts on Raft.
         write_peers(&directory, peers).map_err(|error| Refusal::cannot_write_to(&directory, &error))?;
+        self.switch_to_raft(raft, &names)
+    }
+
+    /// Replaces the NATS backend by a new Raft node, and reopens the replicas of these pipelines on it.
+    fn switch_to_raft(self: &Arc<Self>, raft: RaftSettings, names: &[String]) -> Result<(), Refusal> {
         let backend = Backend::start(raft)?;
-        // No replica may run on NATS once one runs on Raft. The next round reopens them, even after an error.
-        self.halt_together(&names)?;
+        // No replica may run on NATS once one runs on Raft. Even after an error, the next round of
+        // `reconcile` reopens them.
+        self.halt_together(names)?;
         let nats = std::mem::replace(&mut *lock(&self.backend), backend);
         drop(nats);
         dispatch::serve(self)?;
         lock(&self.state).findings.backend.clear();
         log(format_args!("cluster: this server has moved from NATS to Raft"));
-        for name in &names {
+        for name in names {
             if let Some(record) = self.record(name) {
                 self.follow(name, record)?;
             }
@@ -140,10 +159,10 @@ impl Cluster {
         Err(Refusal::Conflict(Problem::new(text).help(help)))
     }
 
-    /// Returns a pipeline's voters on NATS. A replica shows none until it has reached NATS, so its disk tells
-    /// them then.
+    /// Returns a pipeline's voters on NATS.
     fn known_voters(&self, name: &str) -> Vec<String> {
         let shown = self.details(name).map(|it| it.voters).unwrap_or_default();
+        // A replica shows no voters until it has reached NATS. Until then, read them from its disk.
         if shown.is_empty() { stored_voters(&self.pipelines.stream_directory(name)) } else { shown }
     }
 
@@ -190,35 +209,31 @@ impl Cluster {
     /// Recovers from the loss of a majority: each pipeline without a leader continues from its best replica
     /// on a surviving server. `lost` names the lost servers, and `None` means those that are silent. Returns
     /// what was recovered.
-    ///
-    /// This takes several rounds, because this server may learn of further pipelines once the list is
-    /// recovered.
     pub(crate) fn recover(&self, lost: Option<&[String]>) -> Result<Vec<Recovered>, Refusal> {
         // All rounds use the same servers, so a survivor that falls silent in between isn't left out.
         let lost = self.plan_recovery(lost)?.lost;
         let mut all = Vec::new();
+        // Once the pipeline list is recovered, this server may learn of pipelines that need another round.
         for _ in 0..MAX_RECOVERY_ROUNDS {
             self.ensure_running()?;
             let recovered = self.backend().recover_without(&lost)?;
             if recovered.is_empty() {
                 break;
             }
-            for Recovered { name, node, .. } in &recovered {
-                let what = if name.is_empty() {
-                    "the pipeline list".to_owned()
-                } else {
-                    format!("pipeline `{name}`")
-                };
-                log(format_args!("{what}: recovered from the replica on `{node}`"));
-            }
+            recovered.iter().for_each(log_recovery);
             all.extend(recovered);
-            let deadline = Instant::now() + RECOVERY_ROUND_TIMEOUT;
-            while self.reconcile().is_err() && Instant::now() < deadline {
-                thread::sleep(INTERVAL);
-            }
+            self.reconcile_after_recovery();
             thread::sleep(INTERVAL);
         }
         Ok(all)
+    }
+
+    /// Tries to reconcile this server with the pipeline list, until that succeeds or the round's time is up.
+    fn reconcile_after_recovery(&self) {
+        let deadline = Instant::now() + RECOVERY_ROUND_TIMEOUT;
+        while self.reconcile().is_err() && Instant::now() < deadline {
+            thread::sleep(INTERVAL);
+        }
     }
 
     /// Confirms that this server leads a pipeline, and returns until when it may rely on that. This may wait

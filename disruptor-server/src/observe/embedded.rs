@@ -9,7 +9,7 @@ use disruptor_engine::config::{ConfigError, Problem};
 use disruptor_engine::health::Reading;
 use disruptor_engine::supervise::Counts;
 use disruptor_engine::{AgentState, AgentStatus, Control, ControlError, Engine, MessageType};
-use disruptor_runtime::{Monitor, StageSnapshot, StateSnapshot};
+use disruptor_runtime::{Monitor, StageRow, StageSnapshot, StateSnapshot};
 
 use super::source::{Sample, Source, StageSample};
 
@@ -154,30 +154,16 @@ impl Source for Monitor {
         let has_ended = snapshot.state == StateSnapshot::Ended;
         let events = snapshot.published.unsigned_abs();
         let mut sample = Sample::new(status(name, SourceKind::Monitor, events, problem, has_ended));
-        for StageSnapshot { stage, cursor, backlog, ended, counters, .. } in &snapshot.stages {
-            // Find the stage in the topology by name rather than by index. A pipeline that was built at run
-            // time may have changed between reading its topology and reading its snapshot.
-            let upstream_indexes = rows.iter().filter(|row| row.name == stage).flat_map(|row| row.after);
-            let after: Vec<_> = upstream_indexes.map(|index| rows[*index].name.to_owned()).collect();
-            let upstream = snapshot.stages.iter().filter(|other| after.contains(&other.stage));
-            let upstream_backlog = upstream.map(|other| other.backlog).max().unwrap_or(0);
-            let reading = Reading {
-                position: cursor.unsigned_abs(),
-                lag: *backlog as u64,
-                // The part of the backlog that the upstream stages have already handled.
-                waiting: backlog.saturating_sub(upstream_backlog) as u64,
-                errors: counters.faults,
-                // Like a paused stage, a stage that has ended must not count as stuck.
-                is_paused: *ended,
-                ..Reading::default()
-            };
-            let failure = snapshot.failure.as_ref().filter(|failure| failure.stage == *stage);
+        for stage in &snapshot.stages {
+            let after = upstream_names(rows, &stage.stage);
+            let reading = stage_reading(stage, &after, &snapshot.stages);
+            let failure = snapshot.failure.as_ref().filter(|failure| failure.stage == stage.stage);
             sample.status.stages.push(build!(StageStatus {
-                handled: counters.events,
-                failed: counters.skipped,
-                withheld: counters.withheld,
+                handled: stage.counters.events,
+                failed: stage.counters.skipped,
+                withheld: stage.counters.withheld,
                 last_error: failure.map(|failure| failure.cause.clone()),
-                ..stage_status(stage, "stage", after, &reading)
+                ..stage_status(&stage.stage, "stage", after, &reading)
             }));
             sample.stages.push(StageSample { reading, ..StageSample::default() });
         }
@@ -186,6 +172,30 @@ impl Source for Monitor {
 
     fn directory(&self) -> Option<PathBuf> {
         None
+    }
+}
+
+/// Returns the names of the stages that `stage` waits for, according to the rows of a topology.
+fn upstream_names(rows: &[StageRow], stage: &str) -> Vec<String> {
+    // Find the stage by name rather than by index. A pipeline that was built at run time may have changed
+    // between reading its topology and reading its snapshot.
+    let upstream_indexes = rows.iter().filter(|row| row.name == stage).flat_map(|row| row.after);
+    upstream_indexes.map(|index| rows[*index].name.to_owned()).collect()
+}
+
+/// Returns the reading of one of `all` stages of a pipeline. `after` names its upstream stages.
+fn stage_reading(stage: &StageSnapshot, after: &[String], all: &[StageSnapshot]) -> Reading {
+    let upstream = all.iter().filter(|other| after.contains(&other.stage));
+    let upstream_backlog = upstream.map(|other| other.backlog).max().unwrap_or(0);
+    Reading {
+        position: stage.cursor.unsigned_abs(),
+        lag: stage.backlog as u64,
+        // The part of the backlog that the upstream stages have already handled.
+        waiting: stage.backlog.saturating_sub(upstream_backlog) as u64,
+        errors: stage.counters.faults,
+        // Like a paused stage, a stage that has ended must not count as stuck.
+        is_paused: stage.ended,
+        ..Reading::default()
     }
 }
 

@@ -45,6 +45,18 @@ pub(crate) enum Deadline {
     After(Duration),
 }
 
+impl Deadline {
+    /// Returns the time at which the caller stops waiting, or `None` if it never does. A timeout counts from
+    /// `start`, or else from now.
+    #[inline]
+    fn to_instant(self, start: Option<Instant>) -> Option<Instant> {
+        match self {
+            Self::At(deadline) => deadline,
+            Self::After(timeout) => start.unwrap_or_else(Instant::now).checked_add(timeout),
+        }
+    }
+}
+
 struct Block<T> {
     /// The sequence of the first value.
     first: Sequence,
@@ -65,10 +77,13 @@ impl<T> Block<T> {
     /// Takes the outcome of the call with this index, if it has arrived.
     #[inline]
     fn take(&mut self, index: usize) -> Option<Outcome<T>> {
-        match self.values.get_mut(index) {
-            Some(value) => value.take().map(|value| Ok(Answer::new(self.first + index as Sequence, value))),
-            None => self.errors.iter().find(|(end, _)| index < *end).map(|(_, error)| Err(error.clone())),
+        if let Some(slot) = self.values.get_mut(index) {
+            let value = slot.take()?;
+            return Some(Ok(Answer::new(self.first + index as Sequence, value)));
         }
+        // Each error covers a run of calls, which ends before the index `end`.
+        let (_, error) = self.errors.iter().find(|(end, _)| index < *end)?;
+        Some(Err(error.clone()))
     }
 }
 
@@ -137,10 +152,11 @@ impl<T> Promise<T> {
 
     /// Answers the next calls. `first` is the sequence of the first of them.
     pub(crate) fn answer(&mut self, first: Sequence, values: impl ExactSizeIterator<Item = T>) {
-        let settled = self.settled;
+        let earlier_calls = self.settled;
         self.settle(values.len(), |block| {
-            assert_eq!(block.values.len(), settled, "no value follows an error");
-            block.first = first - settled as Sequence;
+            assert_eq!(block.values.len(), earlier_calls, "no value follows an error");
+            // The calls have consecutive sequences, so count back to the block's first call.
+            block.first = first - earlier_calls as Sequence;
             block.values.extend(values.map(Some));
         });
     }
@@ -220,8 +236,7 @@ impl<T> Pending<T> {
         }
     }
 
-    /// Takes the outcome if it has arrived. Otherwise registers a waiter to be woken, in place of any earlier
-    /// one of this call, and returns the deadline. The first wait turns a relative timeout into a fixed time.
+    /// Takes the outcome if it has arrived. Otherwise registers a waiter, and returns the deadline.
     #[inline]
     fn take_or_register(&mut self, waiter: impl FnOnce() -> Waiter) -> Progress<T> {
         let mut block = lock(&self.block);
@@ -229,14 +244,13 @@ impl<T> Pending<T> {
             return Progress::Settled(outcome);
         }
         if self.is_waiting {
+            // The new waiter replaces this call's earlier one.
             block.waiters.retain(|(index, _)| *index != self.index);
         }
         self.is_waiting = true;
         block.waiters.push((self.index, waiter()));
-        let deadline = match self.deadline {
-            Deadline::At(deadline) => deadline,
-            Deadline::After(timeout) => block.sealed_at.unwrap_or_else(Instant::now).checked_add(timeout),
-        };
+        let deadline = self.deadline.to_instant(block.sealed_at);
+        // Keep the fixed time, so that a later wait doesn't restart a timeout.
         self.deadline = Deadline::At(deadline);
         Progress::Waiting { deadline }
     }

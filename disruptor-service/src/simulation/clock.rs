@@ -56,13 +56,43 @@ fn replay<D: Declaration>(checks: &Checks<D>, disk: &Disk, entries: usize, start
     results.map_while(Result::ok).collect()
 }
 
+/// Returns the results of one entry, as if the log had begun at `start`. They are empty if the replay fails.
+fn replay_entry<D: Declaration>(checks: &Checks<D>, disk: &Disk, entry: usize, start: i64) -> Results {
+    replay(checks, disk, entry + 1, start).into_iter().nth(entry).unwrap_or_default()
+}
+
+/// The results of the whole log, replayed at two dates far in the past and at two far in the future. Two
+/// dates on each side show which results don't simply contain the date.
+struct Extremes {
+    past: [Vec<Results>; 2],
+    future: [Vec<Results>; 2],
+}
+
+impl Extremes {
+    fn of<D: Declaration>(checks: &Checks<D>, disk: &Disk) -> Self {
+        let run = |offset: i64| replay(checks, disk, disk.log.len(), now() + offset);
+        let past = [-EXTREME_NANOS, -EXTREME_NANOS - 7 * DAY_NANOS].map(run);
+        let future = [EXTREME_NANOS, EXTREME_NANOS + 7 * DAY_NANOS].map(run);
+        Self { past, future }
+    }
+
+    /// Returns how many entries have results in all four replays.
+    fn entries(&self) -> usize {
+        self.past.iter().chain(&self.future).map(Vec::len).min().unwrap_or(0)
+    }
+}
+
 /// An entry whose result depends on the side of the real clock on which the log lies.
 struct Suspect {
     entry: usize,
     measure: Measure,
-    /// The measure on a side on which it doesn't depend on the date.
-    stable: u64,
-    is_stable_in_past: bool,
+    stable: Stable,
+}
+
+/// The side of the real clock on which a measure doesn't depend on the date, with its value there.
+enum Stable {
+    InPast(u64),
+    InFuture(u64),
 }
 
 /// Fails if a result of the log changes as real time passes.
@@ -70,50 +100,67 @@ pub(super) fn check<D: Declaration>(checks: &Checks<D>, disk: &Disk) -> Result<(
     if disk.log.is_empty() {
         return Ok(());
     }
-    let run = |offset: i64| replay(checks, disk, disk.log.len(), now() + offset);
-    // Two dates on each side show which results don't simply contain the date.
-    let past = [-EXTREME_NANOS, -EXTREME_NANOS - 7 * DAY_NANOS].map(run);
-    let future = [EXTREME_NANOS, EXTREME_NANOS + 7 * DAY_NANOS].map(run);
-    let entries = past.iter().chain(&future).map(Vec::len).min().unwrap_or(0);
-    for suspect in (0..entries).filter_map(|entry| Suspect::find(entry, &past, &future)).take(MAX_SUSPECTS) {
-        let entry = suspect.entry;
-        suspect.examine(|start| {
-            replay(checks, disk, entry + 1, start).into_iter().nth(entry).unwrap_or_default()
-        })?;
+    let extremes = Extremes::of(checks, disk);
+    let suspects = (0..extremes.entries()).filter_map(|entry| Suspect::find(entry, &extremes));
+    for suspect in suspects.take(MAX_SUSPECTS) {
+        suspect.examine(|start| replay_entry(checks, disk, suspect.entry, start))?;
     }
     Ok(())
 }
 
 impl Suspect {
     /// Returns a suspect if the entry's result depends on whether the log is dated in the past or in the
-    /// future. `past` and `future` each hold two replays at different dates. One of these pairs must agree,
-    /// because otherwise the result may simply contain the date.
-    fn find(entry: usize, past: &[Vec<Results>; 2], future: &[Vec<Results>; 2]) -> Option<Self> {
+    /// future.
+    fn find(entry: usize, extremes: &Extremes) -> Option<Self> {
         for measure in MEASURES {
-            let past = past.each_ref().map(|run| measure(&run[entry]));
-            let future = future.each_ref().map(|run| measure(&run[entry]));
-            if past[0] == future[0] {
+            let [past, other_past] = extremes.past.each_ref().map(|run| measure(&run[entry]));
+            let [future, other_future] = extremes.future.each_ref().map(|run| measure(&run[entry]));
+            if past == future {
                 continue;
             }
-            if past[0] == past[1] {
-                return Some(Self { entry, measure, stable: past[0], is_stable_in_past: true });
+            // The two dates of one side must agree, because otherwise the result may simply contain the date.
+            if past == other_past {
+                return Some(Self { entry, measure, stable: Stable::InPast(past) });
             }
-            if future[0] == future[1] {
-                return Some(Self { entry, measure, stable: future[0], is_stable_in_past: false });
+            if future == other_future {
+                return Some(Self { entry, measure, stable: Stable::InFuture(future) });
             }
         }
         None
     }
 
-    /// Returns true if the entry has behaved as it does in a log that is dated in the past. Only one side has
-    /// a known measure, `stable`, so any other measure counts as the opposite side.
+    /// Whether the entry has behaved as it does in a log that is dated in the past.
     fn is_like_past(&self, results: &Results) -> bool {
-        ((self.measure)(results) == self.stable) == self.is_stable_in_past
+        let measured = (self.measure)(results);
+        match self.stable {
+            Stable::InPast(past) => measured == past,
+            // Only the future's value is known, so any other value counts as the past.
+            Stable::InFuture(future) => measured != future,
+        }
     }
 
     /// Fails if the entry's result changes as real time passes. `result` replays the log as if it had begun
-    /// at the given time. A bisection first finds the offset from the real clock at which the result flips.
+    /// at the given time.
     fn examine(&self, result: impl Fn(i64) -> Results) -> Result<(), Found> {
+        let flip_offset = self.find_flip_offset(&result);
+        for doublings in 0..MAX_MARGINS {
+            // Date the log slightly after the flip, and wait for the real clock to catch up.
+            let margin = PRECISION_NANOS << doublings;
+            let start = now() + flip_offset + margin;
+            let before = result(start);
+            if self.is_like_past(&before) {
+                // On a slow machine, the clock may catch up during the replay. Try a larger margin.
+                continue;
+            }
+            let deadline = Instant::now() + MAX_FLIP_DELAY + Duration::from_nanos(margin.unsigned_abs());
+            return self.wait_for_flip(&before, deadline, || result(start));
+        }
+        Ok(())
+    }
+
+    /// Finds by bisection the offset of the log's date from the real clock at which the result flips, that
+    /// is, stops being like the past's. Returns an offset just after the flip.
+    fn find_flip_offset(&self, result: &impl Fn(i64) -> Results) -> i64 {
         let mut early = -EXTREME_NANOS;
         let mut late = EXTREME_NANOS;
         while late - early > PRECISION_NANOS {
@@ -124,18 +171,7 @@ impl Suspect {
                 late = middle;
             }
         }
-        // Date the log slightly after the flip, and wait for the real clock to catch up. On a slow machine it
-        // may have caught up before the first replay ends, so the margin doubles until it hasn't.
-        for doublings in 0..MAX_MARGINS {
-            let margin = PRECISION_NANOS << doublings;
-            let start = now() + late + margin;
-            let before = result(start);
-            if !self.is_like_past(&before) {
-                let deadline = Instant::now() + MAX_FLIP_DELAY + Duration::from_nanos(margin.unsigned_abs());
-                return self.wait_for_flip(&before, deadline, || result(start));
-            }
-        }
-        Ok(())
+        late
     }
 
     /// Computes the result again until the deadline, and fails once it differs from `before`.

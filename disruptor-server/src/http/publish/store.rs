@@ -5,7 +5,7 @@ use std::time::Duration;
 use axum::http::StatusCode;
 use disruptor_api::{Code, Outcome as StageOutcome, Published, build};
 use disruptor_decode::Events;
-use disruptor_engine::Outcome;
+use disruptor_engine::{Outcome, Receipt};
 
 use super::envelope::{Envelope, Place};
 use super::progress::{Progress, Sent, committed};
@@ -20,8 +20,7 @@ const DEFAULT_WAIT_SECONDS: f64 = 30.0;
 const MAX_WAIT_SECONDS: f64 = 300.0;
 
 /// Publishes events, and waits until they are committed. With `until`, it also waits for that stage's
-/// outcome. `claim` on the idempotency key is released once the events are queued. `on_logged` runs then too,
-/// unless the pipeline has a single producer.
+/// outcome. `claim` and `on_logged` are as in `publish_and_commit`.
 pub(super) async fn store(
     hosted: &Hosted,
     envelope: &Envelope,
@@ -30,38 +29,67 @@ pub(super) async fn store(
     on_logged: OnLogged<'_>,
 ) -> Result<Published, ApiError> {
     let timeout_seconds = check_wait(hosted, envelope, events)?;
+    let (sent, progress) = publish_and_commit(hosted, envelope, events, claim, on_logged).await?;
+    let Some(Sent { receipt, .. }) = sent.last() else {
+        // The request has no events, but its key may have been used for some.
+        envelope.check(hosted, events, 0)?;
+        return Ok(build!(Published { sequence: hosted.pipeline.stream().committed() - 1 }));
+    };
+    let mut published = build!(Published { hint: events.hint.map(str::to_owned), ..progress.to_published() });
+    if let Some(stage) = envelope.query.until.as_deref() {
+        let timeout = Duration::from_secs_f64(timeout_seconds);
+        match wait_for_outcome(hosted, receipt, stage, timeout, envelope.is_idempotent()).await? {
+            Some(outcome) => add_outcome(&mut published, outcome),
+            None => published.outcome = Some(StageOutcome::Pending),
+        }
+    }
+    Ok(published)
+}
+
+/// Publishes events in chunks, and waits until they are committed. Returns the chunks and their totals.
+/// `claim` reserves the request's idempotency key, and `on_logged` lets the connection's next request
+/// start.
+async fn publish_and_commit(
+    hosted: &Hosted,
+    envelope: &Envelope,
+    events: &Events,
+    claim: Option<Claim<'_>>,
+    on_logged: OnLogged<'_>,
+) -> Result<(Vec<Sent>, Progress), ApiError> {
     let turn = take_turn(hosted)?;
     let mut sent = Vec::new();
-    let stream = hosted.pipeline.stream();
-    let max_events = stream.ring_size() / 2;
-    let result = envelope.publish(hosted, events, max_events, Place::default(), &mut sent).await;
+    let max_events = hosted.pipeline.stream().ring_size() / 2;
+    let queued = envelope.publish(hosted, events, max_events, Place::default(), &mut sent).await;
+    // The key is reserved only until the events are queued.
     drop(claim);
-    // The next request of a single producer needs the turn, which this one keeps until its events are committed.
+    // With a single producer, the next request can't start yet: this one keeps the turn until the commit.
     if !turn.is_exclusive() {
         on_logged();
     }
     // Even if publishing has failed, wait for the events that were sent, so that the error can count them.
-    let is_idempotent = envelope.is_idempotent();
-    let progress = wait_for_commits(hosted, &sent, is_idempotent).await?;
-    result.map_err(|failure| progress.fail(failure))?;
+    let progress = wait_for_commits(hosted, &sent, envelope.is_idempotent()).await?;
+    queued.map_err(|failure| progress.fail(failure))?;
     drop(turn);
-    let Some(Sent { receipt, .. }) = sent.last() else {
-        // The request has no events, but its key may have been used for some.
-        envelope.check(hosted, events, 0)?;
-        return Ok(build!(Published { sequence: stream.committed() - 1 }));
-    };
-    let mut published = build!(Published { hint: events.hint.map(str::to_owned), ..progress.to_published() });
-    if let Some(stage) = envelope.query.until.as_deref() {
-        let outcome = hosted.pipeline.outcome(receipt, stage);
-        match tokio::time::timeout(Duration::from_secs_f64(timeout_seconds), outcome).await {
-            Ok(Ok(outcome)) => add_outcome(&mut published, outcome),
-            // The pipeline has closed. The event is stored, so only a request that is safe to repeat may be
-            // told to retry, which gets it the outcome.
-            Ok(Err(error)) if is_idempotent => return Err(error.into()),
-            Ok(Err(_)) | Err(_) => published.outcome = Some(StageOutcome::Pending),
-        }
+    Ok((sent, progress))
+}
+
+/// Waits up to `timeout` for what a stage does with a stored event. Returns `None` if that remains unknown.
+async fn wait_for_outcome(
+    hosted: &Hosted,
+    receipt: &Receipt,
+    stage: &str,
+    timeout: Duration,
+    is_idempotent: bool,
+) -> Result<Option<Outcome>, ApiError> {
+    let outcome = hosted.pipeline.outcome(receipt, stage);
+    let Ok(result) = tokio::time::timeout(timeout, outcome).await else { return Ok(None) };
+    match result {
+        Ok(outcome) => Ok(Some(outcome)),
+        // The pipeline has closed. The event is stored, so only a request that is safe to repeat may be told
+        // to retry, which gets it the outcome.
+        Err(error) if is_idempotent => Err(error.into()),
+        Err(_) => Ok(None),
     }
-    Ok(published)
 }
 
 /// Checks the parameters `until` and `timeout`, and returns the timeout in seconds.

@@ -7,14 +7,14 @@ use axum::body::Bytes;
 use axum::http::HeaderMap;
 use axum::response::Response;
 use futures_util::SinkExt;
-use futures_util::stream::{SplitSink, StreamExt};
+use futures_util::stream::{SplitSink, SplitStream, StreamExt};
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
 use tokio_tungstenite::WebSocketStream;
+use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::protocol::frame::Frame;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::{CloseCode, Data, OpCode};
 use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role, WebSocketConfig};
-use tokio_tungstenite::tungstenite::{Error, Message};
 
 use super::reading::{End, Reading, Step};
 use crate::http::upgrade::switch_protocols;
@@ -57,30 +57,47 @@ async fn serve(socket: WebSocket, mut reading: Reading) {
     let (mut sender, mut receiver) = socket.split();
     let mut stops = reading.stops();
     // Keep receiving, so that pings are answered and a disconnect is detected.
-    let mut receive = pin!(async { while let Some(Ok(_)) = receiver.next().await {} });
+    let mut client_closed = pin!(discard_until_closed(&mut receiver));
     let end = tokio::select! {
         end = send(&mut sender, &mut reading) => end,
         _ = stops.wait_for(|stops| *stops) => Some(End::Stopping),
-        () = &mut receive => None,
+        () = &mut client_closed => None,
     };
+    // Without an end, the connection is closed or broken, so nothing more can be sent.
     let Some(end) = end else { return };
-    let (code, reason) = match &end {
+    let close = async {
+        let is_sent = send_end(&mut sender, &end).await.is_some();
+        if is_sent {
+            client_closed.await;
+        }
+    };
+    // Ignore a timeout, because the connection is dropped next anyway.
+    let _ = tokio::time::timeout(CLOSE_TIMEOUT, close).await;
+}
+
+/// Receives and ignores the client's messages, until the connection is closed or broken.
+async fn discard_until_closed(receiver: &mut SplitStream<WebSocket>) {
+    while let Some(Ok(_)) = receiver.next().await {}
+}
+
+/// Tells the client why reading has ended: the failure, if there is one, and then a close frame. Returns
+/// `None` if the connection is broken.
+async fn send_end(sender: &mut SplitSink<WebSocket, Message>, end: &End) -> Option<()> {
+    if let End::Gone(failure) | End::Failed(failure) = end {
+        sender.feed(Message::text(failure.to_line())).await.ok()?;
+    }
+    sender.send(close_message(end)).await.ok()
+}
+
+fn close_message(end: &End) -> Message {
+    let (code, reason) = match end {
         End::Complete => (CloseCode::Normal, "all events were sent"),
         End::Stopping => (CloseCode::Away, "the server is stopping"),
         End::Closed => (CloseCode::Restart, "the pipeline is being reopened"),
         End::Gone(_) => (GONE_CODE.into(), "the events were removed"),
         End::Failed(_) => (CloseCode::Error, "the events can't be read"),
     };
-    let close = async {
-        if let End::Gone(failure) | End::Failed(failure) = &end {
-            sender.feed(Message::text(failure.to_line())).await?;
-        }
-        sender.send(Message::Close(Some(CloseFrame { code, reason: reason.into() }))).await?;
-        receive.await;
-        Ok::<_, Error>(())
-    };
-    // Ignore errors and timeouts, because the connection is dropped next anyway.
-    let _ = tokio::time::timeout(CLOSE_TIMEOUT, close).await;
+    Message::Close(Some(CloseFrame { code, reason: reason.into() }))
 }
 
 /// Sends events until reading ends. Returns why it has ended, or `None` if the connection is broken.

@@ -92,11 +92,15 @@ enum Arrival {
     End,
 }
 
-/// How far a batch had got when its last response arrived.
-struct Exchange {
-    sent_bytes: usize,
-    answered_lines: usize,
-    answered_bytes: usize,
+/// How far the lines of a batch had got when its last response arrived.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Intake {
+    /// Some of them weren't written to the pipe yet.
+    Unsent,
+    /// All were written, but the program hadn't begun to read the last one.
+    Unread,
+    /// The program had at least begun to read the last one.
+    Read,
 }
 
 impl Program {
@@ -146,10 +150,8 @@ impl Program {
         })
     }
 
-    /// Waits up to `limit` for the program to read its input, and discards any lines that the program wrote
-    /// before that. `is_final` is true if `limit` is the longest that the program should need to start. If
-    /// `is_final` is false and the program isn't seen reading, extra lines in the first batch may still be a
-    /// late banner, and don't count against the events.
+    /// Waits up to `limit` for the program to read its input, and discards its banner, which is whatever it
+    /// writes before that. `is_final` is true if `limit` is the longest that it should need to start.
     pub(super) fn skip_banner(&mut self, limit: Duration, is_final: bool) -> Result<(), Trouble> {
         let deadline = Instant::now() + limit;
         loop {
@@ -157,15 +159,23 @@ impl Program {
             if self.answers.is_empty() {
                 break;
             }
-            let name = &self.name;
-            let banner = quote(&std::mem::take(&mut self.answers));
-            log(format_args!("ignoring {banner}, which the program `{name}` wrote before its first event"));
+            self.discard_banner();
             if Instant::now() >= deadline {
                 break;
             }
         }
-        self.may_be_starting = self.reader.is_none() && !is_final;
+        // If the program may need more time, extra lines in the first batch may be a late banner, and don't
+        // count against the events.
+        let was_seen_reading = self.reader.is_some();
+        self.may_be_starting = !was_seen_reading && !is_final;
         Ok(())
+    }
+
+    /// Discards the output so far, and logs its beginning.
+    fn discard_banner(&mut self) {
+        let name = &self.name;
+        let banner = quote(&std::mem::take(&mut self.answers));
+        log(format_args!("ignoring {banner}, which the program `{name}` wrote before its first event"));
     }
 
     /// Fails if the program has written anything since its last responses.
@@ -203,38 +213,55 @@ impl Program {
         self.input.as_ref().and_then(|input| ioctl_fionread(input).ok()).unwrap_or(0)
     }
 
-    /// Waits until the program blocks on its input, writes output or exits, but not beyond the deadline. To
-    /// see it block, this finds the program's own thread that reads the input, and keeps that as the
-    /// [`Reader`]. At the deadline, that thread is forgotten, because it may be the wrong one.
+    /// Waits until the program blocks on its input, writes output or exits, but not beyond the deadline.
     fn settle(&mut self, deadline: Instant) -> Result<(), Trouble> {
         for round in 0_u32.. {
-            // The order of these checks matters. If the pipe is empty and the thread is blocked afterwards,
-            // the thread has handled all input, and all of its output is ready to be read.
-            let is_idle = self.unread() == 0 && self.reader.as_ref().is_some_and(Reader::is_reading);
-            if self.read()? != Arrival::Nothing || is_idle {
+            // Check this before the read, which then finds the output of an idle program ready.
+            let was_idle = self.is_idle();
+            let arrival = self.read()?;
+            if was_idle || arrival != Arrival::Nothing {
                 break;
             }
             if self.reader.is_some() && round < YIELDING_ROUNDS {
                 thread::yield_now();
                 continue;
             }
-            if let Some(blocked_thread) = self.find_reader() {
-                self.reader = Some(blocked_thread);
-                if self.unread() == 0 {
-                    self.read()?;
-                    break;
-                }
+            let is_blocked = self.update_reader();
+            if is_blocked && self.unread() == 0 {
+                // The program may have written something just before it blocked.
+                self.read()?;
+                break;
             }
-            // No pipe signals that the program has blocked, so look again after a growing delay.
-            let delay = Duration::from_millis(u64::from(round % YIELDING_ROUNDS).clamp(1, 20));
-            let has_input = false;
-            let has_waited = self.wait(has_input, deadline.min(Instant::now() + delay))?;
-            if !has_waited && Instant::now() >= deadline {
+            let had_time_left = self.back_off(round, deadline)?;
+            if !had_time_left {
+                // Forget the thread that was watched, because it may be the wrong one.
                 self.reader = None;
                 break;
             }
         }
         Ok(())
+    }
+
+    /// Whether the known [`Reader`] shows that the program has handled all of its input.
+    fn is_idle(&self) -> bool {
+        // The order matters: the thread must be blocked after the pipe was found empty.
+        self.unread() == 0 && self.reader.as_ref().is_some_and(Reader::is_reading)
+    }
+
+    /// Makes a thread that is blocked on the input right now the [`Reader`]. Returns false if there is none.
+    fn update_reader(&mut self) -> bool {
+        let Some(blocked_thread) = self.find_reader() else { return false };
+        self.reader = Some(blocked_thread);
+        true
+    }
+
+    /// Waits a few milliseconds for output. Returns false, without waiting, if the deadline has passed.
+    fn back_off(&self, round: u32, deadline: Instant) -> Result<bool, Trouble> {
+        // No pipe signals that the program has blocked, so the caller must look again after a growing delay.
+        let delay = Duration::from_millis(u64::from(round % YIELDING_ROUNDS).clamp(1, 20));
+        let has_input = false;
+        let has_waited = self.wait(has_input, deadline.min(Instant::now() + delay))?;
+        Ok(has_waited || Instant::now() < deadline)
     }
 
     /// Searches for a thread that is blocked on the program's input right now.
@@ -255,29 +282,60 @@ impl Program {
             self.check_quiet()?;
         }
         // Without a reader, a stray line of an earlier batch may have gone unnoticed.
-        let may_be_behind = self.reader.is_none() && self.written_bytes > 0;
+        let may_be_old = self.reader.is_none() && self.written_bytes > 0;
         self.earlier_bytes = self.written_bytes;
-        let Exchange { sent_bytes, answered_lines, answered_bytes } = self.exchange(lines, count, timeout)?;
-        let has_sent_all = sent_bytes == lines.len();
-        let has_read_all = has_sent_all && self.has_begun_last_line(lines);
-        let mut answers: Vec<_> = self.answers.split(|byte| *byte == b'\n').map(<[u8]>::to_vec).collect();
-        let after_last_newline = answers.pop().unwrap_or_default();
-        if answered_lines > count || !after_last_newline.is_empty() {
-            return Err(self.surplus(may_be_behind));
-        }
-        let limit = self.settle_time(&answers, has_read_all, timeout);
-        if !limit.is_zero() {
-            self.settle(Instant::now() + limit)?;
-        }
-        let has_written_more = self.answers.len() > answered_bytes;
-        // If every line has a response before the program has read all lines, one response is a stray line.
-        let is_still_unread = || !has_read_all && self.unread() > 0;
-        if has_written_more || !has_sent_all || is_still_unread() {
-            return Err(self.surplus(may_be_behind));
+        let sent_bytes = self.exchange(lines, count, timeout)?;
+        let intake = self.intake(lines, sent_bytes);
+        let Some(answers) = self.split_answers(count) else { return Err(self.surplus(may_be_old)) };
+        let has_stray_line = self.watch_for_stray_line(&answers, intake, timeout)?;
+        if has_stray_line {
+            return Err(self.surplus(may_be_old));
         }
         self.answers.clear();
         self.may_be_starting = false;
         Ok(answers)
+    }
+
+    /// Returns how far `lines` have got, of which `sent_bytes` were written.
+    fn intake(&self, lines: &[u8], sent_bytes: usize) -> Intake {
+        if sent_bytes < lines.len() {
+            Intake::Unsent
+        } else if self.has_begun_last_line(lines) {
+            Intake::Read
+        } else {
+            Intake::Unread
+        }
+    }
+
+    /// Returns the lines of the output, or `None` if anything follows the first `count` lines.
+    fn split_answers(&self, count: usize) -> Option<Vec<Vec<u8>>> {
+        let mut answers: Vec<_> = self.answers.split(|byte| *byte == b'\n').map(<[u8]>::to_vec).collect();
+        let after_last_newline = answers.pop().unwrap_or_default();
+        let has_surplus = answers.len() > count || !after_last_newline.is_empty();
+        if has_surplus { None } else { Some(answers) }
+    }
+
+    /// Lets the program finish after a batch's responses. Returns true if that reveals a stray line.
+    fn watch_for_stray_line(
+        &mut self,
+        answers: &[Vec<u8>],
+        intake: Intake,
+        timeout: Duration,
+    ) -> Result<bool, Trouble> {
+        let answered_bytes = self.answers.len();
+        self.settle_after(answers, intake, timeout)?;
+        let has_written_more = self.answers.len() > answered_bytes;
+        // If every line has a response before the program has read all lines, one response is a stray line.
+        Ok(has_written_more || self.is_still_unread(intake))
+    }
+
+    /// Whether a part of the batch was unread at its last response, and is unread even now.
+    fn is_still_unread(&self, intake: Intake) -> bool {
+        match intake {
+            Intake::Unsent => true,
+            Intake::Unread => self.unread() > 0,
+            Intake::Read => false,
+        }
     }
 
     /// Whether the program has started to read the last of `lines`, which have all been written. The input
@@ -289,18 +347,18 @@ impl Program {
     }
 
     /// Writes and reads in turns, until at least `count` lines have arrived. Each new line restarts the
-    /// `timeout`.
-    fn exchange(&mut self, lines: &[u8], count: usize, timeout: Duration) -> Result<Exchange, Trouble> {
+    /// `timeout`. Returns how many bytes of `lines` were written.
+    fn exchange(&mut self, lines: &[u8], count: usize, timeout: Duration) -> Result<usize, Trouble> {
         let mut sent_bytes = 0;
         let mut answered_lines = 0;
-        let mut answered_bytes = 0;
+        let mut searched_bytes = 0;
         let mut deadline = Instant::now() + timeout;
         while answered_lines < count {
             sent_bytes += self.write(&lines[sent_bytes..])?;
             let has_input = sent_bytes < lines.len();
             let arrival = self.read()?;
-            let new_lines = memchr::memchr_iter(b'\n', &self.answers[answered_bytes..]).count();
-            answered_bytes = self.answers.len();
+            let new_lines = memchr::memchr_iter(b'\n', &self.answers[searched_bytes..]).count();
+            searched_bytes = self.answers.len();
             if new_lines > 0 {
                 answered_lines += new_lines;
                 deadline = Instant::now() + timeout;
@@ -313,7 +371,7 @@ impl Program {
                 return Err(self.failed(&format!("its response exceeds {} MiB", MAX_ANSWER_BYTES >> 20)));
             }
         }
-        Ok(Exchange { sent_bytes, answered_lines, answered_bytes })
+        Ok(sent_bytes)
     }
 
     fn timed_out(&self, timeout: Duration) -> Trouble {
@@ -326,24 +384,36 @@ impl Program {
         }
     }
 
-    /// Returns how long, at most, to watch for a stray line before these responses are accepted.
-    ///
-    /// That is `timeout` if the program has unread input, or if its [`Reader`] will end the wait by showing
-    /// that the program is done. Without a reader, the whole time would be spent, so there is a short wait in
-    /// only two cases: the first time that a response isn't JSON, because it may be a log line, and while the
-    /// program may still be starting.
-    fn settle_time(&mut self, answers: &[Vec<u8>], has_read_all: bool, timeout: Duration) -> Duration {
-        let is_text = |answer: &Vec<u8>| !answer.trim_ascii().is_empty() && !is_value(answer.trim_ascii());
-        if self.reader.is_some() || !has_read_all {
-            timeout
-        } else if !self.answers_text && answers.iter().any(is_text) {
-            self.answers_text = true;
-            SUSPICION_TIME.min(timeout)
-        } else if self.may_be_starting {
-            SEARCH_TIMEOUT
-        } else {
-            Duration::ZERO
+    /// Gives the program time to write a stray line after these responses, if the wait is worth its cost.
+    fn settle_after(
+        &mut self,
+        answers: &[Vec<u8>],
+        intake: Intake,
+        timeout: Duration,
+    ) -> Result<(), Trouble> {
+        if intake != Intake::Read {
+            // The program has yet to read the rest of its input.
+            return self.settle_within(timeout);
         }
+        if self.reader.is_some() {
+            // The reader ends the wait as soon as the program is done.
+            return self.settle_within(timeout);
+        }
+        // Without a reader, the whole time would be spent, so wait only briefly, and only on a suspicion.
+        if !self.answers_text && answers.iter().any(|answer| is_text(answer)) {
+            // The program's first response that isn't JSON may be a log line.
+            self.answers_text = true;
+            return self.settle_within(SUSPICION_TIME.min(timeout));
+        }
+        if self.may_be_starting {
+            return self.settle_within(SEARCH_TIMEOUT);
+        }
+        Ok(())
+    }
+
+    /// Calls `settle` with a deadline `limit` from now. Does nothing if `limit` is zero.
+    fn settle_within(&mut self, limit: Duration) -> Result<(), Trouble> {
+        if limit.is_zero() { Ok(()) } else { self.settle(Instant::now() + limit) }
     }
 
     /// Writes as much as the pipe accepts without blocking, and returns the number of bytes.
@@ -462,6 +532,12 @@ impl Program {
         }
         None
     }
+}
+
+/// Whether a response is neither blank nor JSON.
+fn is_text(answer: &[u8]) -> bool {
+    let answer = answer.trim_ascii();
+    !answer.is_empty() && !is_value(answer)
 }
 
 /// Returns the beginning of a program's output, for a message.

@@ -57,7 +57,12 @@ impl<R> Mailbox<R> {
     pub(crate) fn take(&self, empty: &mut Vec<(u64, Answer<R>)>, context: &Context<'_>) -> bool {
         let mut inner = lock(&self.0);
         std::mem::swap(&mut inner.replies, empty);
-        inner.waker.get_or_insert_with(|| context.waker().clone()).clone_from(context.waker());
+        if let Some(waker) = &mut inner.waker {
+            // This clones nothing if both wakers wake the same task.
+            waker.clone_from(context.waker());
+        } else {
+            inner.waker = Some(context.waker().clone());
+        }
         inner.is_closed
     }
 }

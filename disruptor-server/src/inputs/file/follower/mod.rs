@@ -10,13 +10,12 @@ mod report;
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, HashSet};
 use std::path::Path;
-use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use disruptor_api::FileInput;
 use disruptor_engine::{ConsumeError, Event, Start, Stream};
 
-use super::entry::{Version, time};
+use super::entry::{Entry, FileId, Version, time};
 use super::known::{AllKnown, Known};
 use super::listing::Selector;
 use super::matching::Rules;
@@ -68,6 +67,13 @@ struct Blocked {
     /// The version with invalid content. `None` after an I/O error.
     version: Option<Version>,
     retry: Instant,
+}
+
+/// How a scan, and the reading of its files, has ended.
+enum Pass {
+    Complete,
+    /// Files have changed meanwhile, so the scan has to be repeated.
+    Outdated,
 }
 
 /// Where in an input's files an event comes from.
@@ -125,27 +131,26 @@ impl Follower {
         self.is_first = stored.is_none();
         self.known = stored.unwrap_or_else(AllKnown::new);
         self.known.migrate();
-        if self.known.since == 0 {
+        let lacks_start_time = self.known.since == 0;
+        if lacks_start_time {
             self.known.since = time(SystemTime::now());
         }
-        let inherited = self.known.files.iter().filter(|file| self.is_replicated && file.is_inheritable());
-        self.inherited = inherited.map(|file| file.number).collect();
-        self.unseen = self.known.files.iter().map(|file| file.number).collect();
+        let files = &self.known.files;
+        if self.is_replicated {
+            // Another server may have read these files, so this one should expect them.
+            self.inherited =
+                files.iter().filter(|file| file.is_inheritable()).map(|file| file.number).collect();
+        }
+        self.unseen = files.iter().map(|file| file.number).collect();
         Ok(())
     }
 
     /// Recovers the positions, and tries again until the disk works or an operator has restored them.
-    /// `loaded` is the result of the first [`load`](Self::load). Returns false if the input is told to stop,
-    /// or at the first error under `disruptor run`.
+    /// `loaded` is the result of the first [`load`](Self::load). Returns false if the input must end instead.
     fn start(&mut self, mut loaded: Result<(), String>, stream: Stream) -> bool {
-        let unrecovered = |error| format!("cannot recover the read positions of the files: {error}");
-        while let Err(reason) = loaded.and_then(|()| self.recover(&stream).map_err(unrecovered)) {
-            if self.is_local {
-                self.feed.progress.fail(reason);
-                return false;
-            }
-            self.feed.progress.wait(reason);
-            if self.feed.progress.sleep(RETRY_INTERVAL) {
+        while let Err(reason) = self.recover_if_loaded(loaded, &stream) {
+            let goes_on = self.pause_after_error(reason);
+            if !goes_on {
                 return false;
             }
             loaded = self.load();
@@ -154,26 +159,25 @@ impl Follower {
         true
     }
 
-    /// Scans and reads the files until the input is told to stop, and retries after an error. Under
-    /// `disruptor run`, it ends after the first complete pass or the first error.
+    /// Calls `recover`, unless loading the positions has failed. Returns the error of either step.
+    fn recover_if_loaded(&mut self, loaded: Result<(), String>, stream: &Stream) -> Result<(), String> {
+        loaded?;
+        self.recover(stream)
+            .map_err(|error| format!("cannot recover the read positions of the files: {error}"))
+    }
+
+    /// Scans and reads the files until the input must end, and then stores the positions if they have moved.
     fn run(mut self) {
-        let progress = Arc::clone(&self.feed.progress);
         loop {
-            let interval = match self.step() {
-                Ok(is_complete) if !is_complete => SCAN_INTERVAL / 10,
-                Ok(_) if self.is_local => break,
-                Ok(_) => SCAN_INTERVAL,
-                Err(Stop::Error(reason)) if self.is_local => {
-                    progress.fail(reason);
-                    break;
-                }
-                Err(Stop::Error(reason)) => {
-                    progress.wait(reason);
-                    RETRY_INTERVAL
-                }
-                Err(Stop::Asked) => break,
+            let goes_on = match self.step() {
+                // `disruptor run` doesn't wait for more data.
+                Ok(Pass::Complete) if self.is_local => false,
+                Ok(Pass::Complete) => self.pause(SCAN_INTERVAL),
+                Ok(Pass::Outdated) => self.pause(SCAN_INTERVAL / 10),
+                Err(Stop::Error(reason)) => self.pause_after_error(reason),
+                Err(Stop::Asked) => false,
             };
-            if progress.sleep(interval) {
+            if !goes_on {
                 break;
             }
         }
@@ -181,6 +185,23 @@ impl Follower {
         if self.has_advanced {
             let _ = self.store();
         }
+    }
+
+    /// Sleeps for `interval`. Returns false as soon as the input is told to stop.
+    fn pause(&self, interval: Duration) -> bool {
+        let must_stop = self.feed.progress.sleep(interval);
+        !must_stop
+    }
+
+    /// Shows an error in the input's status, and sleeps until the retry. Returns false if the input must end.
+    fn pause_after_error(&self, reason: String) -> bool {
+        if self.is_local {
+            // `disruptor run` ends at the first error.
+            self.feed.progress.fail(reason);
+            return false;
+        }
+        self.feed.progress.wait(reason);
+        self.pause(RETRY_INTERVAL)
     }
 
     /// Raises each file's count of published events to include those that were published after the positions
@@ -240,9 +261,25 @@ impl Follower {
         Ok(())
     }
 
-    /// Scans for files, and reads any new data. Returns false if the scan has to be repeated.
-    fn step(&mut self) -> Result<bool, Stop> {
+    /// Scans for files, and reads any new data.
+    fn step(&mut self) -> Result<Pass, Stop> {
         let held: Vec<_> = self.tails.values().filter_map(Tail::held).collect();
+        let Some(mut scan) = self.scan_files(&held)? else { return Ok(Pass::Outdated) };
+        self.adopt_scan(&mut scan)?;
+        let mut all_match_scan = true;
+        for (number, entry) in scan.in_order() {
+            all_match_scan &= self.follow(number, entry)?;
+        }
+        self.store_if_due()?;
+        if !all_match_scan {
+            return Ok(Pass::Outdated);
+        }
+        self.report(&scan)?;
+        Ok(Pass::Complete)
+    }
+
+    /// Finds the input's files, including the open ones in `held`. Returns `None` if they changed meanwhile.
+    fn scan_files(&mut self, held: &[Entry]) -> Result<Option<Scan>, Stop> {
         let rules = Rules {
             selector: &self.selector,
             is_first: self.is_first,
@@ -250,63 +287,71 @@ impl Follower {
             input: &self.input,
             inherited: &self.inherited,
         };
-        let Some(mut scan) = self.scanner.scan(&self.known, &held, &rules).map_err(Stop::Error)? else {
-            return Ok(false);
-        };
+        self.scanner.scan(&self.known, held, &rules).map_err(Stop::Error)
+    }
+
+    /// Makes the files of a scan the known files, and acts on what has changed. Leaves `scan.known` empty.
+    fn adopt_scan(&mut self, scan: &mut Scan) -> Result<(), Stop> {
         if scan.matches.has_changed || self.is_first {
             self.store_scanned(&mut scan.known)?;
         }
         let scanned = std::mem::take(&mut scan.known);
         let mut before = std::mem::replace(&mut self.known, scanned);
-        self.note_changes(&mut before, &scan)?;
-        let mut is_complete = true;
-        for (number, entry) in scan.in_order() {
-            is_complete &= self.follow(number, entry)?;
-        }
-        let is_due = std::mem::take(&mut self.is_store_due) || self.is_local;
-        if self.has_advanced && (is_due || self.has_store_interval_passed()) {
-            self.store()?;
-        }
-        if is_complete {
-            self.report(&scan)?;
-        }
-        Ok(is_complete)
+        self.show_messages(scan);
+        self.close_changed_files(&mut before, scan)?;
+        self.prune_unseen();
+        self.prune_inherited(scan);
+        self.prune_tails_and_errors();
+        Ok(())
     }
 
-    /// Compares the known files with those `before` the scan. Reports lost data, and closes the files that
-    /// are no longer followed.
-    fn note_changes(&mut self, before: &mut AllKnown, scan: &Scan) -> Result<(), Stop> {
-        let progress = Arc::clone(&self.feed.progress);
+    /// Stores the positions at the end of a pass, if they have advanced and a store is due.
+    fn store_if_due(&mut self) -> Result<(), Stop> {
+        // Neither a file's new error nor `disruptor run` waits for the interval.
+        let is_urgent = self.is_store_due || self.is_local;
+        self.is_store_due = false;
+        if self.has_advanced && (is_urgent || self.has_store_interval_passed()) {
+            self.store()?;
+        }
+        Ok(())
+    }
+
+    /// Shows a scan's warnings, and what it has skipped, in the input's status.
+    fn show_messages(&self, scan: &Scan) {
         for note in &scan.notes {
-            progress.warn(note.clone());
+            self.feed.progress.warn(note.clone());
         }
         for reason in &scan.matches.skipped {
-            progress.skip(reason.clone());
+            self.feed.progress.skip(reason.clone());
         }
-        let listed = scan.entries.iter().filter(|it| !it.is_held());
-        let listed_ids = LazyCell::new(|| listed.map(|it| it.id).collect::<HashSet<_>>());
+    }
+
+    /// Closes the files that were followed `before` the scan, and are now gone, in another inode or
+    /// rewritten. Warns of those that were truncated.
+    fn close_changed_files(&mut self, before: &mut AllKnown, scan: &Scan) -> Result<(), Stop> {
+        let listed = LazyCell::new(|| listed_inodes(scan));
         for at in 0..self.known.files.len() {
             let Known { number, id, is_gone, .. } = self.known.files[at];
-            let Some(earlier) = before.get(number).filter(|it| !it.is_gone && !it.is_left_out) else {
-                continue;
-            };
-            let name = &earlier.name;
-            let has_left_inode = id != earlier.id || is_gone;
-            // The old inode is still there, but no longer has the content.
-            let is_truncated = has_left_inode && listed_ids.contains(&earlier.id);
-            if is_truncated {
-                let window =
-                    "lines written just before the truncation are lost unless they were copied first";
-                progress.warn(format!("{name} was truncated: {window}; rotate by renaming instead"));
+            let Some(earlier) = before.get(number).filter(|file| is_followed(file)) else { continue };
+            // A known file stands for its content, which may move to another inode, as when it is copied.
+            let has_left_inode = is_gone || id != earlier.id;
+            if has_left_inode && listed.contains(&earlier.id) {
+                // The old inode is still there, but no longer has the content.
+                self.warn_of_truncation(&earlier.name);
             }
             if is_gone {
-                self.close_gone_file(at, name)?;
+                self.close_gone_file(at, &earlier.name)?;
             } else if has_left_inode || scan.matches.rewritten.contains(&number) {
+                // The next read begins a new tail.
                 self.tails.remove(&number);
             }
         }
-        self.forget_settled(scan);
         Ok(())
+    }
+
+    fn warn_of_truncation(&self, name: &str) {
+        let window = "lines written just before the truncation are lost unless they were copied first";
+        self.feed.progress.warn(format!("{name} was truncated: {window}; rotate by renaming instead"));
     }
 
     /// Stops following the known file at `at`, which this scan has recorded as gone.
@@ -350,17 +395,35 @@ impl Follower {
         }
     }
 
-    /// Keeps in `unseen` only the files that may still reappear, and in `inherited` only those that the scan
-    /// hasn't found and whose name no other file has taken. Keeps tails and errors only for known files.
-    fn forget_settled(&mut self, scan: &Scan) {
+    /// Keeps in `unseen` only the missing files that may still reappear.
+    fn prune_unseen(&mut self) {
         let may_reappear = |file: &mut Known| file.missing_since.is_some() && !file.is_gone;
         self.unseen.retain(|number| self.known.get(*number).is_some_and(may_reappear));
-        if !self.inherited.is_empty() {
-            let found: HashSet<_> = scan.matches.numbers.iter().flatten().collect();
-            let is_unsettled = |file: &mut Known| !file.is_replaced && !found.contains(&file.number);
-            self.inherited.retain(|number| self.known.get(*number).is_some_and(is_unsettled));
+    }
+
+    /// Keeps in `inherited` only the files that the scan hasn't found, and whose name no other file has
+    /// taken.
+    fn prune_inherited(&mut self, scan: &Scan) {
+        if self.inherited.is_empty() {
+            return;
         }
+        let found: HashSet<_> = scan.matches.numbers.iter().flatten().collect();
+        let is_awaited = |file: &mut Known| !found.contains(&file.number) && !file.is_replaced;
+        self.inherited.retain(|number| self.known.get(*number).is_some_and(is_awaited));
+    }
+
+    /// Keeps tails and errors only for the files that are still known.
+    fn prune_tails_and_errors(&mut self) {
         self.tails.retain(|number, _| self.known.get(*number).is_some());
         self.blocked.retain(|number, _| self.known.get(*number).is_some());
     }
+}
+
+fn is_followed(file: &Known) -> bool {
+    !file.is_gone && !file.is_left_out
+}
+
+/// Returns the inodes of the files that a scan has found by name, and not only through an open handle.
+fn listed_inodes(scan: &Scan) -> HashSet<FileId> {
+    scan.entries.iter().filter(|entry| !entry.is_held()).map(|entry| entry.id).collect()
 }
