@@ -51,12 +51,47 @@ fn is_set_to(name: &str, wanted: &str) -> bool {
 
 /// Returns the URL to which the spans are sent.
 fn traces_url(collector: &str) -> String {
-    // `OTEL_EXPORTER_OTLP_TRACES_ENDPOINT` is a complete URL, so no path is appended to it. It is ignored
-    // only if a flag or the program has chosen a different collector.
-    match variable("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT") {
-        Some(url) if url == collector || is_set_to("OTEL_EXPORTER_OTLP_ENDPOINT", collector) => url,
-        _ => format!("{}/v1/traces", collector.trim_end_matches('/')),
+    // The environment's URL for traces wins, unless a flag or the program has chosen a different collector.
+    if let Some(url) = variable("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT") {
+        let is_collector_from_environment =
+            url == collector || is_set_to("OTEL_EXPORTER_OTLP_ENDPOINT", collector);
+        if is_collector_from_environment {
+            // This URL is complete, so no path is appended to it.
+            return url;
+        }
     }
+    format!("{}/v1/traces", collector.trim_end_matches('/'))
+}
+
+/// Returns the environment's timeout, or the default unless that is a positive number of milliseconds.
+fn exporter_timeout() -> Duration {
+    match exporter_variable("TIMEOUT").and_then(|text| text.parse::<NonZeroU32>().ok()) {
+        Some(millis) => Duration::from_millis(millis.get().into()),
+        None => DEFAULT_TIMEOUT,
+    }
+}
+
+/// Builds the exporter that sends spans to `collector`, with the environment's settings. An error is the
+/// reason why that has failed.
+fn build_exporter(collector: &str) -> Result<SpanExporter, String> {
+    if let Some(protocol) = exporter_variable("PROTOCOL").filter(|protocol| protocol != "http/protobuf") {
+        log(format_args!("warning: traces are sent as http/protobuf; `{protocol}` isn't supported"));
+    }
+    let endpoint = traces_url(collector);
+    let timeout = exporter_timeout();
+    let certificates = match exporter_variable("CERTIFICATE") {
+        Some(path) => read_certificates(Path::new(&path))
+            .map_err(|error| format!("cannot use the certificates in {path}: {error}"))?,
+        None => Vec::new(),
+    };
+    SpanExporter::builder()
+        .with_http()
+        .with_protocol(Protocol::HttpBinary)
+        .with_http_client(Client(http_config(&certificates, timeout).build().into()))
+        .with_timeout(timeout)
+        .with_endpoint(endpoint)
+        .build()
+        .map_err(|error| error.to_string())
 }
 
 /// Describes this process to the collector.
@@ -85,35 +120,14 @@ impl Traces {
         if is_set_to("OTEL_SDK_DISABLED", "true") || is_set_to("OTEL_TRACES_EXPORTER", "none") {
             return Ok(None);
         }
-        let failed = |error: &dyn std::fmt::Display| Error::Traces {
-            collector: collector.to_owned(),
-            reason: error.to_string(),
-        };
-        if let Some(protocol) = exporter_variable("PROTOCOL").filter(|protocol| protocol != "http/protobuf") {
-            log(format_args!("warning: traces are sent as http/protobuf; `{protocol}` isn't supported"));
-        }
-        let endpoint = traces_url(collector);
-        let millis = exporter_variable("TIMEOUT").and_then(|millis| millis.parse::<NonZeroU32>().ok());
-        let timeout = millis.map_or(DEFAULT_TIMEOUT, |millis| Duration::from_millis(millis.get().into()));
-        let read = |path: String| {
-            read_certificates(Path::new(&path))
-                .map_err(|error| failed(&format_args!("cannot use the certificates in {path}: {error}")))
-        };
-        let certificates = exporter_variable("CERTIFICATE").map(read).transpose()?.unwrap_or_default();
-        let exporter = SpanExporter::builder()
-            .with_http()
-            .with_protocol(Protocol::HttpBinary)
-            .with_http_client(Client(http_config(&certificates, timeout).build().into()))
-            .with_timeout(timeout)
-            .with_endpoint(endpoint)
-            .build()
-            .map_err(|error| failed(&error))?;
+        let failed = |reason: String| Error::Traces { collector: collector.to_owned(), reason };
+        let exporter = build_exporter(collector).map_err(failed)?;
         let provider =
             SdkTracerProvider::builder().with_batch_exporter(exporter).with_resource(resource()).build();
         let spans = tracing_opentelemetry::layer().with_tracer(provider.tracer("disruptor"));
         let subscriber =
             tracing_subscriber::registry().with(tracing_subscriber::filter::LevelFilter::INFO).with(spans);
-        subscriber.try_init().map_err(|error| failed(&error))?;
+        subscriber.try_init().map_err(|error| failed(error.to_string()))?;
         Ok(Some(Self(provider)))
     }
 }

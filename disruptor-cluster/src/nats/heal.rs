@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 
 use disruptor_engine::replica::Batch;
 use disruptor_engine::{Damage, Sequence, files};
+use disruptor_journal::tools::Gap;
 use tokio::time::Instant;
 
 use super::node::Node;
@@ -29,73 +30,141 @@ enum Cure {
     Patched,
     /// This directory of the stream is to be fetched again.
     Replace(PathBuf),
+    /// The whole replica is to be fetched again.
     Refetch,
+}
+
+/// A file of the replica that needs a repair.
+enum DamagedFile {
+    Checkpoint(PathBuf),
+    OfStream(Damage),
+}
+
+impl DamagedFile {
+    fn path(&self) -> &Path {
+        match self {
+            Self::Checkpoint(path) => path,
+            Self::OfStream(damage) => &damage.path,
+        }
+    }
+}
+
+/// How another replica's events compare with those of this replica.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum History {
+    Same,
+    /// The replica has responded without the event that was compared.
+    Different,
+    /// The replica hasn't responded, or wasn't asked.
+    Unknown,
+}
+
+/// Where the lost events of a journal can come from.
+struct Donors {
+    /// The replicas with the same history as this one.
+    replicas: Vec<Rpc>,
+    /// The term for the requests: the leader's, or 0 without a leader.
+    term: u64,
+    leader_history: History,
 }
 
 impl Node {
     /// Repairs the closed stream, if it is damaged. Returns true if the whole replica was given up and is to
-    /// be fetched again, so that a pending truncation or reset is obsolete. A repair that isn't possible yet
-    /// is logged, and returns false.
+    /// be fetched again, so that a pending truncation or reset is obsolete.
     pub(super) async fn heal(&mut self) -> Result<bool, Error> {
-        let (path, stream_damage) = if let Some(path) = NatsCheckpoint::find_damaged(self.directory()) {
-            (path, None)
-        } else if let Some(damage) = self.healing.damage() {
-            (damage.path.clone(), Some(damage))
-        } else {
-            return Ok(false);
-        };
+        let Some(file) = self.find_damaged_file() else { return Ok(false) };
         self.healing.attempted = Some(Instant::now());
-        let cure = match self.find_cure(stream_damage.as_ref()).await {
+        let cure = match self.find_cure(&file).await {
             Ok(cure) => cure,
             Err(error) => {
-                self.log_failed_repair(format!("{} can't be repaired yet: {error}", path.display()));
+                self.log_failed_repair(format!("{} can't be repaired yet: {error}", file.path().display()));
                 return Ok(false);
             }
         };
         // If moving files aside fails here, the next attempt checks again that a leader serves.
-        let done = match &cure {
+        self.apply_cure(&cure, &file)?;
+        self.report_cure(&cure, file.path());
+        Ok(matches!(cure, Cure::Refetch))
+    }
+
+    /// Returns the file to repair. A damaged checkpoint comes first.
+    fn find_damaged_file(&self) -> Option<DamagedFile> {
+        match NatsCheckpoint::find_damaged(self.directory()) {
+            Some(path) => Some(DamagedFile::Checkpoint(path)),
+            None => self.healing.damage().map(DamagedFile::OfStream),
+        }
+    }
+
+    /// Moves aside whatever `cure` says must be fetched again.
+    fn apply_cure(&mut self, cure: &Cure, file: &DamagedFile) -> Result<(), Error> {
+        match (cure, file) {
+            (Cure::Patched, _) => Ok(()),
+            (Cure::Replace(part), _) => self.give_up_part(part),
+            (Cure::Refetch, DamagedFile::OfStream(_)) => self.reset(0),
+            (Cure::Refetch, DamagedFile::Checkpoint(_)) => self.set_aside("its checkpoint is damaged"),
+        }
+    }
+
+    /// Logs how the file at `path` was repaired, and adds that to the replica's status.
+    fn report_cure(&mut self, cure: &Cure, path: &Path) {
+        let done = match cure {
             Cure::Patched => "has got the lost events again",
-            Cure::Replace(part) => {
-                self.give_up_part(part)?;
-                "keeps its events, and fetches the rest again"
-            }
-            Cure::Refetch => {
-                if stream_damage.is_some() {
-                    self.reset(0)?;
-                } else {
-                    self.set_aside("its checkpoint is damaged")?;
-                }
-                "is fetched again"
-            }
+            Cure::Replace(_) => "keeps its events, and fetches the rest again",
+            Cure::Refetch => "is fetched again",
         };
         let repair = format!("{} was damaged, so this replica {done}", path.display());
         self.host.log(&repair);
         self.status_publisher.details.send_modify(|details| details.add_repair(&repair));
         self.healing.note_repair();
-        Ok(matches!(cure, Cure::Refetch))
     }
 
-    /// Fills a gap in the journal if it can. Otherwise returns what to move aside and fetch again: one
-    /// directory, or the whole replica. That needs a leader that serves, so it fails without one. `damage` is
-    /// `None` if the damaged file is the checkpoint.
-    async fn find_cure(&self, damage: Option<&Damage>) -> io::Result<Cure> {
-        let part = damage.map(|damage| Part::of(self.directory(), damage));
-        let leader = self.rpc.serving_term(2 * self.lease()).await.ok().flatten();
-        if let Some(damage) = damage
-            && part == Some(Part::Events)
-            && self.patch(damage, leader).await?
-        {
-            return Ok(Cure::Patched);
-        }
-        let leader = leader.ok_or_else(|| io::Error::other("no leader serves"))?;
-        match part {
-            // The position of the consumer `REPLICATE` says which events are acknowledged, so that consumer
-            // can't be replaced on its own.
-            Some(Part::Consumer(name)) if name != REPLICATE => {
-                Ok(Cure::Replace(self.directory().join("consumers").join(name)))
+    /// Returns the cure for a damaged file, or fails if none is possible yet. If the cure is `Patched`, the
+    /// journal is whole again already.
+    async fn find_cure(&self, file: &DamagedFile) -> io::Result<Cure> {
+        match file {
+            DamagedFile::OfStream(damage) => self.find_cure_for_stream(damage).await,
+            DamagedFile::Checkpoint(_) => {
+                let leader = self.listen_for_serving_leader().await.ok_or_else(no_leader)?;
+                self.read_all(leader).await?;
+                Ok(Cure::Refetch)
             }
-            Some(Part::DeadLetters) => Ok(Cure::Replace(self.directory().join("dead"))),
-            _ => self.read_all(leader).await.map(|()| Cure::Refetch),
+        }
+    }
+
+    /// Returns the mildest cure that works: patching the journal, which happens here, or else fetching one
+    /// directory again, or else the whole replica.
+    async fn find_cure_for_stream(&self, damage: &Damage) -> io::Result<Cure> {
+        let part = Part::of(self.directory(), damage);
+        let leader = self.listen_for_serving_leader().await;
+        if part == Part::Events {
+            let is_patched = self.patch(damage, leader).await?;
+            if is_patched {
+                return Ok(Cure::Patched);
+            }
+        }
+        // The other cures move files aside, and need a leader to send them again.
+        let leader = leader.ok_or_else(no_leader)?;
+        if let Some(directory) = self.replaceable_directory(part) {
+            return Ok(Cure::Replace(directory));
+        }
+        self.read_all(leader).await?;
+        Ok(Cure::Refetch)
+    }
+
+    /// Waits up to a lease for the heartbeat of a leader that accepts events.
+    async fn listen_for_serving_leader(&self) -> Option<TermBeat> {
+        self.rpc.serving_term(2 * self.lease()).await.ok().flatten()
+    }
+
+    /// Returns the directory of `part`, if it can be fetched again without the rest of the replica.
+    fn replaceable_directory(&self, part: Part) -> Option<PathBuf> {
+        match part {
+            // This consumer's position says which events are acknowledged, so it can't be replaced on its
+            // own.
+            Part::Consumer(name) if name == REPLICATE => None,
+            Part::Consumer(name) => Some(self.directory().join("consumers").join(name)),
+            Part::DeadLetters => Some(self.directory().join("dead")),
+            Part::Events | Part::Timers => None,
         }
     }
 
@@ -151,58 +220,71 @@ impl Node {
             Ok(None) => return Ok(self.healing.opens),
             Err(_) => return Ok(false),
         };
-        let lost = gap.events();
-        let term = leader.map_or(0, |it| it.term);
         // Each event includes its time, so the event after the gap shows whether the history is the same.
-        let after_gap = repair::salvage_events(&journal, lost.end)?;
-        let Some(own_event) = after_gap.get(lost.end) else { return Ok(false) };
-        let (donors, leader_differs) = self.find_donors(leader, lost.end, own_event).await;
-        let mut patch = repair::begin_patch(&journal, gap)?;
-        while patch.next_sequence() < lost.end {
+        let gap_end = gap.events().end;
+        let after_gap = repair::salvage_events(&journal, gap_end)?;
+        let Some(own_event) = after_gap.get(gap_end) else { return Ok(false) };
+        let donors = self.find_donors(leader, gap_end, own_event).await;
+        self.fill_gap(&journal, gap, &donors).await
+    }
+
+    /// Copies the events of `gap` from the donors into the journal. Returns false if one of them is lost for
+    /// good, and fails if it may still arrive at a later attempt.
+    async fn fill_gap(&self, journal: &Path, gap: Gap, donors: &Donors) -> io::Result<bool> {
+        let end = gap.events().end;
+        let mut patch = repair::begin_patch(journal, gap)?;
+        while patch.next_sequence() < end {
             let next = patch.next_sequence();
-            let Some(batch) = fetch_from_any(&donors, term, next..lost.end).await else {
-                // Give up only if the leader responds that retention has removed these events, or it has
-                // another history. A replica that is silent may still send them later.
-                let has_expired =
-                    fetch_events(&self.rpc, term, next..next).await.is_some_and(|it| it.first() > next);
-                return if has_expired || leader_differs { Ok(false) } else { Err(unsent(next)) };
+            let Some(batch) = fetch_from_any(&donors.replicas, donors.term, next..end).await else {
+                return if self.is_lost_for_good(next, donors).await { Ok(false) } else { Err(unsent(next)) };
             };
-            repair::add_events(&mut patch, &batch, lost.end)?;
+            repair::add_events(&mut patch, &batch, end)?;
         }
         patch.finish().map_err(io::Error::other)?;
         Ok(true)
     }
 
-    /// Returns the other replicas that have `own_event` at `sequence` too, and whether the leader has
-    /// responded without that event.
-    async fn find_donors(
-        &self,
-        leader: Option<TermBeat>,
-        sequence: Sequence,
-        own_event: &[u8],
-    ) -> (Vec<Rpc>, bool) {
-        let term = leader.map_or(0, |it| it.term);
-        let has_own_event = |theirs: &Batch| theirs.get(sequence) == Some(own_event);
-        let mut donors = Vec::new();
-        for other in salvage::find_others(&self.rpc, self.own_name()).await {
-            let theirs = fetch_events(&other, term, sequence..sequence + 1).await;
-            if theirs.as_ref().is_some_and(has_own_event) {
-                donors.push(other);
-            }
-        }
-        // A leader of an earlier version responds only as the leader.
-        let mut leader_differs = false;
-        if leader.is_some()
-            && let Some(theirs) = fetch_events(&self.rpc, term, sequence..sequence + 1).await
-        {
-            if has_own_event(&theirs) {
-                donors.push(self.rpc.clone());
-            } else {
-                leader_differs = true;
-            }
-        }
-        (donors, leader_differs)
+    /// Whether to give up on an event that no donor has sent. Only a response of the leader decides that,
+    /// because a replica that is silent may still send the event later.
+    async fn is_lost_for_good(&self, sequence: Sequence, donors: &Donors) -> bool {
+        // Ask for no events, only to learn where the leader's response begins.
+        let response = fetch_events(&self.rpc, donors.term, sequence..sequence).await;
+        let is_removed_by_retention = response.is_some_and(|batch| batch.first() > sequence);
+        is_removed_by_retention || donors.leader_history == History::Different
     }
+
+    /// Finds the replicas that share this replica's history, because they too have `own_event` at `sequence`.
+    async fn find_donors(&self, leader: Option<TermBeat>, sequence: Sequence, own_event: &[u8]) -> Donors {
+        let term = leader.map_or(0, |it| it.term);
+        let mut replicas = Vec::new();
+        for other in salvage::find_others(&self.rpc, self.own_name()).await {
+            if compare_history(&other, term, sequence, own_event).await == History::Same {
+                replicas.push(other);
+            }
+        }
+        // `self.rpc` addresses whichever node leads. A leader of an earlier version responds only there.
+        let leader_history = match leader {
+            Some(_) => compare_history(&self.rpc, term, sequence, own_event).await,
+            None => History::Unknown,
+        };
+        if leader_history == History::Same {
+            replicas.push(self.rpc.clone());
+        }
+        Donors { replicas, term, leader_history }
+    }
+}
+
+/// Asks one replica for its event at `sequence`, and compares that with `own_event`.
+async fn compare_history(rpc: &Rpc, term: u64, sequence: Sequence, own_event: &[u8]) -> History {
+    match fetch_events(rpc, term, sequence..sequence + 1).await {
+        Some(theirs) if theirs.get(sequence) == Some(own_event) => History::Same,
+        Some(_) => History::Different,
+        None => History::Unknown,
+    }
+}
+
+fn no_leader() -> io::Error {
+    io::Error::other("no leader serves")
 }
 
 fn unsent(sequence: Sequence) -> io::Error {

@@ -144,6 +144,56 @@ impl PartialEq for Source {
 
 impl Eq for Source {}
 
+/// Returns a problem if the ring's size is set, and isn't a power of two.
+fn ring_problem(ring: Option<usize>) -> Option<Problem> {
+    let ring = ring?;
+    if ring.is_power_of_two() {
+        return None;
+    }
+    let help = format!("choose a power of two, such as {}", ring.clamp(1, 1 << 40).next_power_of_two());
+    Some(Problem::new(format!("a ring can't have {ring} slots")).at("/ring").help(help))
+}
+
+/// Returns a problem if the table with the JSON pointer `table` sets a priority that doesn't exist.
+fn priority_problem(table: &str, priority: Option<u8>) -> Option<Problem> {
+    let priority = priority?;
+    if (1..=99).contains(&priority) {
+        return None;
+    }
+    let problem = Problem::new(format!("there is no real-time priority {priority}"));
+    Some(problem.at(format!("{table}/priority")).help("choose 1 to 99"))
+}
+
+/// Returns a problem if the table with the JSON pointer `table` allows no attempt.
+fn attempts_problem(table: &str, agent: &AgentConfig) -> Option<Problem> {
+    if agent.attempts != Some(0) {
+        return None;
+    }
+    let problem = Problem::new("a message needs at least one attempt");
+    Some(problem.at(format!("{table}/attempts")).help("choose 1 or more"))
+}
+
+/// Returns a problem if the table with the JSON pointer `table` sets both pauses, and they are swapped.
+fn backoff_problem(table: &str, agent: &AgentConfig) -> Option<Problem> {
+    let shortest = agent.shortest_pause?;
+    let longest = agent.longest_pause?;
+    if shortest <= longest {
+        return None;
+    }
+    let text = format!("`max_backoff` ({longest}) is shorter than `min_backoff` ({shortest})");
+    Some(Problem::new(text).at(format!("{table}/max_backoff")).help("swap them"))
+}
+
+/// Returns a problem if the segment size is set, and isn't a multiple of 4 KiB from 4 KiB to 1 GiB.
+fn segment_size_problem(size: Option<ByteSize>) -> Option<Problem> {
+    let ByteSize(bytes) = size?;
+    if bytes > 0 && bytes.is_multiple_of(4096) && bytes <= 1 << 30 {
+        return None;
+    }
+    let problem = Problem::new(format!("the segment size can't be {}", ByteSize(bytes)));
+    Some(problem.at("/stream/segment_size").help("choose a multiple of 4 KiB, up to 1 GiB"))
+}
+
 impl EngineConfig {
     /// Reads a file in TOML, YAML or JSON.
     ///
@@ -191,48 +241,22 @@ impl EngineConfig {
 
     /// Checks for values that are invalid on any machine.
     fn check(&self) -> Result<(), ConfigError> {
+        // The tables with settings for agents, each with its JSON pointer.
+        let mut tables = vec![("/defaults".to_owned(), &self.defaults)];
+        tables.extend(self.agents.iter().map(|(name, agent)| (format!("/agents/{name}"), agent)));
+        let top_level = "";
+
         let mut problems = Vec::new();
-        let mut report = |pointer: &str, text: String, help: &str| {
-            problems.push(Problem::new(text).at(pointer).help(help));
-        };
-        if let Some(ring) = self.ring
-            && !ring.is_power_of_two()
-        {
-            let help =
-                format!("choose a power of two, such as {}", ring.clamp(1, 1 << 40).next_power_of_two());
-            report("/ring", format!("a ring can't have {ring} slots"), &help);
+        problems.extend(ring_problem(self.ring));
+        problems.extend(priority_problem(top_level, self.priority));
+        for (table, agent) in &tables {
+            problems.extend(priority_problem(table, agent.priority));
         }
-        let mut agents = vec![("/defaults".to_owned(), &self.defaults)];
-        agents.extend(self.agents.iter().map(|(name, agent)| (format!("/agents/{name}"), agent)));
-        let mut priorities = vec![("/priority".to_owned(), self.priority)];
-        priorities
-            .extend(agents.iter().map(|(pointer, agent)| (format!("{pointer}/priority"), agent.priority)));
-        for (pointer, priority) in priorities {
-            if let Some(priority) = priority
-                && !(1..=99).contains(&priority)
-            {
-                report(&pointer, format!("there is no real-time priority {priority}"), "choose 1 to 99");
-            }
+        for (table, agent) in &tables {
+            problems.extend(attempts_problem(table, agent));
+            problems.extend(backoff_problem(table, agent));
         }
-        for (pointer, agent) in &agents {
-            if agent.attempts == Some(0) {
-                let text = "a message needs at least one attempt".to_owned();
-                report(&format!("{pointer}/attempts"), text, "choose 1 or more");
-            }
-            if let Some(shortest) = agent.shortest_pause
-                && let Some(longest) = agent.longest_pause
-                && longest < shortest
-            {
-                let text = format!("`max_backoff` ({longest}) is shorter than `min_backoff` ({shortest})");
-                report(&format!("{pointer}/max_backoff"), text, "swap them");
-            }
-        }
-        if let Some(ByteSize(size)) = self.stream.segment_size
-            && (size == 0 || size % 4096 != 0 || size > 1 << 30)
-        {
-            let text = format!("the segment size can't be {}", ByteSize(size));
-            report("/stream/segment_size", text, "choose a multiple of 4 KiB, up to 1 GiB");
-        }
+        problems.extend(segment_size_problem(self.stream.segment_size));
         self.located(problems)
     }
 

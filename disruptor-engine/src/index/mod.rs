@@ -20,7 +20,7 @@ use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-use disruptor_journal::{EventLocation, Tail};
+use disruptor_journal::{EventLocation, Follow, Tail};
 use disruptor_runtime::Sequence;
 use twox_hash::XxHash64;
 
@@ -102,24 +102,37 @@ fn frame_checksum(tail: &Tail, run: &Run) -> Result<Option<u32>, Error> {
     Ok(tail.open_segment(run.segment)?.and_then(|segment| segment.frame_checksum(run.last_frame).ok()))
 }
 
+/// Whether the journal, whose oldest event is `first`, still has the events from which `run` was made.
+fn matches_journal(run: &Run, tail: &Tail, first: Sequence) -> Result<bool, Error> {
+    let is_within_journal = first <= run.first && run.first < run.end && run.end <= tail.durable();
+    if !is_within_journal {
+        return Ok(false);
+    }
+    // A journal only grows at its end, so the run's last frame stands for all its events.
+    Ok(frame_checksum(tail, run)? == Some(run.frame_checksum))
+}
+
 /// Returns the runs that match the journal, whose oldest event is `first`, and removes all other files. Files
 /// that can't be read are ignored.
 fn read_runs(directory: &Path, tail: &Tail, first: Sequence) -> Result<Vec<Run>, Error> {
     let mut runs = Vec::new();
     for path in list(directory).unwrap_or_default() {
-        let Ok(decoded) = Run::read(&path) else { continue };
-        if let Some(run) = decoded
-            && run.path(directory) == path
-            && (first..run.end).contains(&run.first)
-            && run.end <= tail.durable()
-            && frame_checksum(tail, &run)? == Some(run.frame_checksum)
-        {
-            runs.push(run);
-        } else {
-            let _ = fs::remove_file(path);
+        match Run::read(&path) {
+            Ok(Some(run)) if run.path(directory) == path && matches_journal(&run, tail, first)? => {
+                runs.push(run)
+            }
+            // The file is no intact run, or it has the wrong name, or it doesn't match the journal.
+            Ok(_) => _ = fs::remove_file(path),
+            Err(_) => {}
         }
     }
     Ok(runs)
+}
+
+/// Returns a number that is the same for runs of similar size. It grows by 1 for each `MERGE_FACTOR` times as
+/// many records.
+fn size_class(run: &Run) -> u32 {
+    (run.records() / MIN_TIER_RECORDS).max(1).ilog(MERGE_FACTOR)
 }
 
 /// Removes the file of each run that overlaps an earlier one. Returns the other runs, the oldest first.
@@ -179,38 +192,62 @@ impl Index {
         Ok(tail.open_segment(self.runs.first().unwrap_or(&self.buffer).segment)?.is_none())
     }
 
-    /// Indexes more events below `limit`, but at most [`STEP_BYTES`]. It also stops after the first event of
-    /// another segment. If the buffer gets full or reaches the runs in `later`, it stops and writes it.
+    /// Indexes some more events below `limit`. It may stop earlier, to limit the work of one call.
     ///
     /// # Errors
     /// The outer error comes from the journal. The inner error means that the index can't be written.
     pub(crate) fn extend(&mut self, tail: &Tail, limit: Sequence) -> Result<io::Result<()>, Error> {
+        // Only the gap before the runs in `later` needs indexing.
         let gap_end = self.later.last().map_or(Sequence::MAX, |run| run.first);
-        let limit = limit.min(gap_end);
-        let mut bytes = 0;
         let mut events = tail.follow_near(self.end(), self.buffer.segment, self.buffer.last_frame)?;
+        if let Err(write_error) = self.fill_buffer(tail, &mut events, limit.min(gap_end))? {
+            return Ok(Err(write_error));
+        }
+        self.reserve_buffer_memory();
+        let has_filled_gap = self.end() == gap_end;
+        if self.is_full() || has_filled_gap {
+            return Ok(self.flush(tail));
+        }
+        Ok(Ok(()))
+    }
+
+    /// Adds the `events` below `limit` to the buffer, until it is full or `STEP_BYTES` are read. The errors
+    /// are those of `extend`.
+    fn fill_buffer(
+        &mut self,
+        tail: &Tail,
+        events: &mut Follow,
+        limit: Sequence,
+    ) -> Result<io::Result<()>, Error> {
+        let mut bytes = 0;
         while self.end() < limit && bytes < STEP_BYTES && !self.is_full() {
             let Some((event, location)) = events.next_located()? else { break };
-            let ends_segment = location.segment != self.buffer.segment && self.end() > self.first;
-            if ends_segment && let Err(error) = self.finish_segment(tail) {
-                return Ok(Err(error));
+            // An empty index has no segment to finish.
+            let has_events = self.end() > self.first;
+            if has_events && location.segment != self.buffer.segment {
+                // The first event of another segment is the last that this call adds.
+                return Ok(self.begin_segment(tail, event.bytes, location));
             }
             self.add(event.bytes, location);
             bytes += event.bytes.len();
-            if ends_segment {
-                break;
-            }
         }
-        let held = self.entries.capacity() * size_of::<Entry>() + self.blocks.capacity() * size_of::<Block>();
-        self.reservation.resize(held);
-        Ok(if self.is_full() || self.end() == gap_end { self.flush(tail) } else { Ok(()) })
+        Ok(Ok(()))
     }
 
-    /// Writes the buffer, because a run belongs to one segment, and merges all runs of the buffer's segment.
-    fn finish_segment(&mut self, tail: &Tail) -> io::Result<()> {
+    /// Turns the index of the current segment into one run, and then adds `event`, the first of the next
+    /// segment.
+    fn begin_segment(&mut self, tail: &Tail, event: &[u8], location: EventLocation) -> io::Result<()> {
+        // A run belongs to one segment, so the buffer must be written first.
         self.flush(tail)?;
-        let ends_segment = true;
-        self.merge(ends_segment)
+        self.merge_newest_segment()?;
+        self.add(event, location);
+        Ok(())
+    }
+
+    /// Counts the buffer's memory against the budget.
+    fn reserve_buffer_memory(&mut self) {
+        let held = self.entries.capacity() * size_of::<Entry>() + self.blocks.capacity() * size_of::<Block>();
+        self.reservation.resize(held);
     }
 
     fn is_full(&self) -> bool {
@@ -220,19 +257,34 @@ impl Index {
     /// Adds the next event to the buffer.
     #[inline]
     fn add(&mut self, event: &[u8], location: EventLocation) {
-        let EventLocation { segment, frame, offset, .. } = location;
+        // Entries and blocks count the events from the start of their run.
         let number = (self.buffer.end - self.buffer.first) as u32;
-        if let Some(key) = Event::key_of(event) {
-            let hash = hash(key) as u32;
-            let length = event.len() as u32;
-            self.entries.push(Entry { hash, number, offset, length, checksum: checksum(event) });
-        }
+        self.index_key(event, number, location.offset);
+        self.index_time(event, number, location.frame);
+        self.buffer.end += 1;
+        self.buffer.segment = location.segment;
+        self.buffer.last_frame = location.frame;
+    }
+
+    /// Adds an entry for lookups by key, if the event has a key. The event is at `offset` in its segment.
+    #[inline]
+    fn index_key(&mut self, event: &[u8], number: u32, offset: u32) {
+        let Some(key) = Event::key_of(event) else { return };
+        let hash = hash(key) as u32;
+        let length = event.len() as u32;
+        self.entries.push(Entry { hash, number, offset, length, checksum: checksum(event) });
+    }
+
+    /// Adds the event to the last block, for lookups by time. It begins a new block if the event's frame lies
+    /// `BLOCK_BYTES` or more after the start of the last one.
+    #[inline]
+    fn index_time(&mut self, event: &[u8], number: u32, frame_offset: u32) {
         let max_time = self.buffer.max_time.max(Event::time_of(event).unwrap_or(0));
+        self.buffer.max_time = max_time;
         match self.blocks.last_mut() {
-            Some(block) if frame - block.frame < BLOCK_BYTES => block.max_time = max_time,
-            _ => self.blocks.push(Block { number, frame, max_time }),
+            Some(block) if frame_offset - block.frame < BLOCK_BYTES => block.max_time = max_time,
+            _ => self.blocks.push(Block { number, frame: frame_offset, max_time }),
         }
-        self.buffer = Run { end: self.buffer.end + 1, segment, max_time, last_frame: frame, ..self.buffer };
     }
 
     /// Writes the buffer as a run, before the index is dropped. A buffer with at most one block isn't
@@ -246,29 +298,37 @@ impl Index {
 
     /// Writes the buffer as a run, and merges the newest runs if there are enough of them.
     fn flush(&mut self, tail: &Tail) -> io::Result<()> {
+        // Every event is in a block, so a buffer without blocks is empty.
         if !self.blocks.is_empty() {
-            let checksum = frame_checksum(tail, &self.buffer).map_err(io::Error::other)?;
-            let entries = self.entries.len() as u32;
-            let blocks = self.blocks.len() as u32;
-            let frame_checksum = checksum.ok_or(ErrorKind::NotFound)?;
-            let run = Run { frame_checksum, entries, blocks, ..self.buffer };
-            self.entries.sort_unstable_by_key(Entry::order);
-            run.write(&self.directory, &mut |writer| {
-                for entry in &self.entries {
-                    writer.add_entry(*entry)?;
-                }
-                for block in &self.blocks {
-                    writer.add_block(*block)?;
-                }
-                Ok(())
-            })?;
+            let run = self.write_buffer(tail)?;
             self.entries.clear();
             self.blocks.clear();
             self.push(run);
         }
         self.adopt_later_runs();
-        let ends_segment = false;
-        self.merge(ends_segment)
+        self.merge_similar_runs()
+    }
+
+    /// Sorts the buffer's entries, writes them and its blocks to a file, and returns the run in that file.
+    fn write_buffer(&mut self, tail: &Tail) -> io::Result<Run> {
+        let checksum = frame_checksum(tail, &self.buffer).map_err(io::Error::other)?;
+        let run = Run {
+            frame_checksum: checksum.ok_or(ErrorKind::NotFound)?,
+            entries: self.entries.len() as u32,
+            blocks: self.blocks.len() as u32,
+            ..self.buffer
+        };
+        self.entries.sort_unstable_by_key(Entry::order);
+        run.write(&self.directory, &mut |writer| {
+            for entry in &self.entries {
+                writer.add_entry(*entry)?;
+            }
+            for block in &self.blocks {
+                writer.add_block(*block)?;
+            }
+            Ok(())
+        })?;
+        Ok(run)
     }
 
     /// Appends a run, and begins an empty buffer after it.
@@ -284,24 +344,34 @@ impl Index {
         }
     }
 
-    /// Merges the newest runs if there are many of similar size. At the end of a segment, this merges all the
-    /// segment's runs.
-    fn merge(&mut self, ends_segment: bool) -> io::Result<()> {
-        let tier = |run: &Run| (run.records() / MIN_TIER_RECORDS).max(1).ilog(MERGE_FACTOR);
+    /// Merges the newest runs, as long as `MERGE_FACTOR` or more in a row are in the same segment as the last
+    /// one, and of similar or smaller size.
+    fn merge_similar_runs(&mut self) -> io::Result<()> {
         while let Some(last) = self.runs.last() {
-            let is_part =
-                |run: &&Run| run.segment == last.segment && (ends_segment || tier(run) <= tier(last));
+            let is_part = |run: &&Run| run.segment == last.segment && size_class(run) <= size_class(last);
             let count = self.runs.iter().rev().take_while(is_part).count();
-            let min_runs = if ends_segment { 2 } else { MERGE_FACTOR as usize };
-            if count < min_runs {
+            if count < MERGE_FACTOR as usize {
                 break;
             }
-            let start = self.runs.len() - count;
-            let merged = Run::merge(&self.runs[start..], &self.directory)?;
-            for part in self.runs.splice(start.., [merged]) {
-                // If the file remains, the next load removes it.
-                let _ = fs::remove_file(part.path(&self.directory));
-            }
+            self.merge_newest_runs(count)?;
+        }
+        Ok(())
+    }
+
+    /// Merges all runs of the newest segment into one.
+    fn merge_newest_segment(&mut self) -> io::Result<()> {
+        let Some(last) = self.runs.last() else { return Ok(()) };
+        let count = self.runs.iter().rev().take_while(|run| run.segment == last.segment).count();
+        if count > 1 { self.merge_newest_runs(count) } else { Ok(()) }
+    }
+
+    /// Replaces the newest `count` runs, and their files, with one.
+    fn merge_newest_runs(&mut self, count: usize) -> io::Result<()> {
+        let start = self.runs.len() - count;
+        let merged = Run::merge(&self.runs[start..], &self.directory)?;
+        for part in self.runs.splice(start.., [merged]) {
+            // If the file remains, the next load removes it.
+            let _ = fs::remove_file(part.path(&self.directory));
         }
         Ok(())
     }

@@ -111,27 +111,37 @@ struct Growth<'a> {
     ticket: Option<u64>,
 }
 
+impl Growth<'_> {
+    /// Asks the budget for the new size. Returns `None` once that is granted. Until then, it returns this
+    /// request's ticket in the queue, and the grant will wake `waker`.
+    fn ask_budget(&self, waker: &Waker) -> Option<u64> {
+        let resize = self.reservation.change_to(self.bytes);
+        let budget = &self.reservation.account.budget;
+        let Some(ticket) = self.ticket else {
+            // This is the first request. An unlimited budget has no accounting, and grants it at once.
+            return budget.change(|accounting| accounting.grant_or_queue(resize, waker)).flatten();
+        };
+        let is_queued = budget.change(|accounting| accounting.is_queued(resize.purpose, ticket, waker));
+        if is_queued == Some(true) { Some(ticket) } else { None }
+    }
+}
+
 impl Future for Growth<'_> {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
-        let Self { reservation, bytes, ticket } = &mut *self;
-        if *bytes <= reservation.bytes {
-            reservation.resize(*bytes);
+        let bytes = self.bytes;
+        // Shrinking never waits.
+        if bytes <= self.reservation.bytes {
+            self.reservation.resize(bytes);
             return Poll::Ready(());
         }
-        let resize = reservation.change_to(*bytes);
-        let waker = context.waker();
-        let queued = reservation.account.budget.change(|accounting| match *ticket {
-            None => accounting.grant_or_queue(resize, waker),
-            Some(ticket) => accounting.is_queued(resize.purpose, ticket, waker).then_some(ticket),
-        });
-        // No ticket is left once the resize is granted, and an unlimited budget never issues one.
-        *ticket = queued.flatten();
-        if ticket.is_some() {
+        self.ticket = self.ask_budget(context.waker());
+        if self.ticket.is_some() {
             return Poll::Pending;
         }
-        reservation.bytes = *bytes;
+        // The budget counts the new size already.
+        self.reservation.bytes = bytes;
         Poll::Ready(())
     }
 }

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use axum::Router;
 use disruptor_api::Code;
-use disruptor_engine::memory::Use;
+use disruptor_engine::memory::{Reservation, Use};
 use disruptor_engine::system::Limit;
 use futures_util::FutureExt;
 use socket2::{SockRef, TcpKeepalive};
@@ -67,12 +67,7 @@ pub(crate) async fn serve(listener: TcpListener, app: Shared, router: Router) {
             // The client has disconnected, or this process has too many open files. Both errors are
             // transient.
             Err(error) => {
-                if let Some(advice) = disruptor_engine::system::advice_for(&error.to_string())
-                    && logged_at.is_none_or(|at: Instant| at.elapsed() >= LOG_INTERVAL)
-                {
-                    crate::util::log(format_args!("warning: cannot accept a connection, because {advice}"));
-                    logged_at = Some(Instant::now());
-                }
+                log_os_limit(&error, &mut logged_at);
                 tokio::time::sleep(ACCEPT_RETRY_INTERVAL).await;
             }
         }
@@ -81,9 +76,18 @@ pub(crate) async fn serve(listener: TcpListener, app: Shared, router: Router) {
     while connections.join_next().await.is_some() {}
 }
 
-/// Starts the task of a new connection in `connections`, or responds with 503 if a limit or the memory budget
-/// forbids that. `refusals` has the tasks that keep refused connections open until their clients have read
-/// the response. If too many sockets are open, a refused connection is closed at once instead.
+/// Logs a warning if an OS limit has caused `error`, unless the last one was logged less than `LOG_INTERVAL`
+/// ago.
+fn log_os_limit(error: &std::io::Error, logged_at: &mut Option<Instant>) {
+    let Some(advice) = disruptor_engine::system::advice_for(&error.to_string()) else { return };
+    if logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
+        crate::util::log(format_args!("warning: cannot accept a connection, because {advice}"));
+        *logged_at = Some(Instant::now());
+    }
+}
+
+/// Starts a task in `connections` that serves a new connection, or else refuses it with 503. `refusals` has
+/// the tasks of refused connections that are still open.
 fn serve_or_refuse(
     stream: TcpStream,
     peer: SocketAddr,
@@ -92,63 +96,92 @@ fn serve_or_refuse(
     connections: &mut JoinSet<()>,
     refusals: &mut JoinSet<()>,
 ) {
-    let max_connections = app.pipelines.max_connections();
-    while refusals.try_join_next().is_some() {}
-    let may_linger = connections.len() + refusals.len() < max_connections.saturating_add(SPARE_REFUSALS);
-    let lingering = if may_linger { Some(refusals) } else { None };
-    let limit = app.settings().limits.connections;
-    if connections.len() >= limit.min(max_connections) {
+    let max_sockets = app.pipelines.max_connections();
+    remove_finished(refusals);
+    let has_spare_socket = connections.len() + refusals.len() < max_sockets.saturating_add(SPARE_REFUSALS);
+    match admit_connection(app, peer, connections.len(), max_sockets) {
+        Ok(Admitted { acceptor, memory }) => {
+            let served = connect(stream, peer, acceptor, Arc::clone(app), router.clone());
+            // The memory stays reserved until the connection has closed.
+            connections.spawn(served.map(move |()| drop(memory)));
+        }
+        Err(failure) if has_spare_socket => {
+            refusals.spawn(refuse_and_wait(stream, refusal_response(&failure)));
+        }
+        Err(failure) => refuse_and_close(stream, &refusal_response(&failure)),
+    }
+}
+
+fn remove_finished(tasks: &mut JoinSet<()>) {
+    while tasks.try_join_next().is_some() {}
+}
+
+/// What a connection needs to be served.
+struct Admitted {
+    acceptor: Acceptor,
+    memory: Reservation,
+}
+
+/// Admits one more connection beside the `open` ones, or returns why a limit or the memory budget forbids
+/// that. `max_sockets` is how many connections the limit of open files allows.
+fn admit_connection(
+    app: &Shared,
+    peer: SocketAddr,
+    open: usize,
+    max_sockets: usize,
+) -> Result<Admitted, ApiError> {
+    let configured_limit = app.settings().limits.connections;
+    if open >= configured_limit.min(max_sockets) {
         // Relaxed: the counter guards no other data.
         app.counters.refused_connections.fetch_add(1, Ordering::Relaxed);
         let mut text = "the server has too many connections".to_owned();
-        if max_connections < limit {
+        if max_sockets < configured_limit {
             text = format!("{text} for its limit of open files: {}", Limit::Files.advice());
         }
-        return refuse(stream, &ApiError::later(text).code(Code::RateLimited), lingering);
+        return Err(ApiError::later(text).code(Code::RateLimited));
     }
     let acceptor = app.acceptor();
     let bytes = CONNECTION_BYTES + if matches!(acceptor, Acceptor::Plain) { 0 } else { TLS_BYTES };
-    let Some(reservation) = app.memory.client(peer.ip()).try_reserve(Use::Connections, bytes) else {
-        let failure = body::refuse(app, "the server has no memory for another connection now");
-        return refuse(stream, &failure, lingering);
+    let Some(memory) = app.memory.client(peer.ip()).try_reserve(Use::Connections, bytes) else {
+        return Err(body::refuse(app, "the server has no memory for another connection now"));
     };
-    let served = connect(stream, peer, acceptor, Arc::clone(app), router.clone());
-    connections.spawn(served.map(move |()| drop(reservation)));
+    Ok(Admitted { acceptor, memory })
 }
 
-/// Sends a response that explains why the connection is rejected. A task in `lingering` keeps the connection
-/// open until the client has read the response. Without `lingering`, the connection is closed immediately.
-fn refuse(mut stream: TcpStream, failure: &ApiError, lingering: Option<&mut JoinSet<()>>) {
+/// Returns the HTTP response that explains why a connection is refused.
+fn refusal_response(failure: &ApiError) -> String {
     let body = failure.to_line();
     // Allow any origin with CORS. The request isn't read, so its origin is unknown, and this error response
     // contains nothing sensitive.
-    let response = format!(
+    format!(
         "HTTP/1.1 503 Service Unavailable\r\nRetry-After: 1\r\nConnection: close\r\n\
          Access-Control-Allow-Origin: *\r\nContent-Type: application/problem+json\r\n\
          Content-Length: {}\r\n\r\n{body}",
         body.len()
-    );
-    let Some(lingering) = lingering else {
-        // Write the response directly. The write can't block, and the response fits into the new socket's
-        // empty send buffer.
-        if let Ok(mut stream) = stream.into_std() {
-            let _ = std::io::Write::write_all(&mut stream, response.as_bytes());
-            // Closing a socket with an unread request would reset the connection.
-            let _ = std::io::Read::read(&mut stream, &mut [0; 4096]);
-        }
-        return;
+    )
+}
+
+/// Sends `response`, and keeps the connection open until the client closes it, but at most for
+/// `REFUSAL_TIMEOUT`.
+async fn refuse_and_wait(mut stream: TcpStream, response: String) {
+    let respond = async {
+        stream.write_all(response.as_bytes()).await?;
+        stream.shutdown().await?;
+        // Discard the request. Closing a socket with an unread request resets the connection, and the client
+        // may then miss the response.
+        while stream.read(&mut [0; 512]).await? > 0 {}
+        Ok::<_, std::io::Error>(())
     };
-    lingering.spawn(async move {
-        let respond = async {
-            stream.write_all(response.as_bytes()).await?;
-            stream.shutdown().await?;
-            // Closing a socket with an unread request resets the connection, and the client may then miss the
-            // response.
-            while stream.read(&mut [0; 512]).await? > 0 {}
-            Ok::<_, std::io::Error>(())
-        };
-        let _ = tokio::time::timeout(REFUSAL_TIMEOUT, respond).await;
-    });
+    let _ = tokio::time::timeout(REFUSAL_TIMEOUT, respond).await;
+}
+
+/// Sends `response`, and closes the connection at once.
+fn refuse_and_close(stream: TcpStream, response: &str) {
+    let Ok(mut stream) = stream.into_std() else { return };
+    // The write can't block, and the response fits into the new socket's empty send buffer.
+    let _ = std::io::Write::write_all(&mut stream, response.as_bytes());
+    // Closing a socket with an unread request would reset the connection.
+    let _ = std::io::Read::read(&mut stream, &mut [0; 4096]);
 }
 
 /// Sets the options of an accepted socket, performs the TLS handshake if there is one, and serves the

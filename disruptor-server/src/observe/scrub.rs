@@ -10,10 +10,10 @@ use std::time::{Duration, Instant, SystemTime};
 
 use disruptor_api::{ScrubStatus, build};
 use disruptor_cluster::replication::Details;
-use disruptor_engine::{Error, Scrub};
+use disruptor_engine::{Error, Scrub, Scrubbed};
 
 use super::{CLUSTER, Observer};
-use crate::cluster::{Comparison, Verdict};
+use crate::cluster::{Cluster, Comparison, Verdict};
 use crate::settings::ScrubOptions;
 use crate::util::{lock, log};
 
@@ -80,19 +80,25 @@ impl Record {
 
     /// Records the damage and the repairs that a stream and its replica report, and logs those that are new.
     fn add_found(&mut self, name: &str, found: Found) {
-        let details = found.details.unwrap_or_default();
-        let damage = found.damage.or(details.damage).or(self.other_damage.clone());
+        let replica = found.details.unwrap_or_default();
+        // Only one damage is shown: the stream's, or else the replica's, or else what a pass has found.
+        let damage = found.damage.or(replica.damage).or(self.other_damage.clone());
+        self.set_damage(name, damage);
+        for repair in found.repairs {
+            log(format_args!("{}: {repair}", subject(name)));
+            self.add_repairs(1, repair);
+        }
+        self.add_replica_repairs(name, replica.repairs, replica.last_repair);
+    }
+
+    /// Replaces the damage that is shown, and logs it if it is new.
+    fn set_damage(&mut self, name: &str, damage: Option<String>) {
         if damage != self.damage
             && let Some(damage) = &damage
         {
             log(format_args!("{}: {damage}", subject(name)));
         }
         self.damage = damage;
-        for repair in found.repairs {
-            log(format_args!("{}: {repair}", subject(name)));
-            self.add_repairs(1, repair);
-        }
-        self.add_replica_repairs(name, details.repairs, details.last_repair);
     }
 
     /// Records the repairs that a replica has made since its last report. `total` is the replica's own count,
@@ -115,23 +121,40 @@ impl Record {
     /// Records the result of a pass that has read the whole stream.
     fn add_pass(&mut self, pass: Pass, other_files: OtherFiles) {
         self.failures = 0;
-        self.uncompared_events = pass.uncompared_events;
-        if pass.difference.is_some() {
-            self.difference = pass.difference;
-        } else if pass.uncompared_events == 0 {
-            // Only a full comparison clears an earlier difference, which may lie among any skipped events.
-            self.difference = None;
-        }
-        // While the replicas differ, the next pass follows soon.
-        self.rests_since = if self.difference.is_none() { Some(pass.began) } else { None };
+        self.add_comparison(pass.difference, pass.uncompared_events);
+        let needs_early_pass = self.difference.is_some() || matches!(other_files, OtherFiles::Unchecked);
+        self.rests_since = if needs_early_pass { None } else { Some(pass.began) };
         match other_files {
             OtherFiles::Intact => {
                 self.checked_at = Some(pass.began_at);
                 self.other_damage = None;
             }
             OtherFiles::Damaged(damage) => self.other_damage = Some(damage),
-            // Earlier damage stays reported, and the next pass follows soon.
-            OtherFiles::Unchecked => self.rests_since = None,
+            // Earlier damage stays reported.
+            OtherFiles::Unchecked => {}
+        }
+    }
+
+    /// Records what a pass has found by comparing the events with another replica.
+    fn add_comparison(&mut self, difference: Option<String>, uncompared_events: u64) {
+        self.uncompared_events = uncompared_events;
+        if difference.is_some() {
+            self.difference = difference;
+        } else if uncompared_events == 0 {
+            // Only a full comparison clears an earlier difference, which may lie among any skipped events.
+            self.difference = None;
+        }
+    }
+
+    /// Whether it is time for another pass, if passes are normally `interval` apart.
+    fn is_due(&self, interval: Duration) -> bool {
+        if self.damage.is_some() {
+            return true;
+        }
+        match self.rests_since {
+            Some(last_pass_began) => last_pass_began.elapsed() >= interval,
+            // There was no pass yet, or an early one is needed.
+            None => true,
         }
     }
 
@@ -174,6 +197,12 @@ impl Scrubs {
         lock(&self.records).clone()
     }
 
+    /// Returns the names of the pipelines that are due for a pass.
+    fn due_pipelines(&self, interval: Duration) -> Vec<String> {
+        let records = lock(&self.records);
+        records.iter().filter(|(_, record)| record.is_due(interval)).map(|(name, _)| name.clone()).collect()
+    }
+
     fn update(&self, name: &str, change: impl FnOnce(&mut Record)) {
         if let Some(record) = lock(&self.records).get_mut(name) {
             change(record);
@@ -198,6 +227,12 @@ struct Pass {
     difference: Option<String>,
 }
 
+impl Pass {
+    fn begin() -> Self {
+        Self { began: Instant::now(), began_at: SystemTime::now(), uncompared_events: 0, difference: None }
+    }
+}
+
 /// What a pass has found out about the files of a pipeline that aren't part of its stream.
 enum OtherFiles {
     Intact,
@@ -212,6 +247,21 @@ struct Stopped;
 /// Sleeps for `time`, and fails as soon as the server stops.
 fn pause(stopped: &Receiver<()>, time: Duration) -> Result<(), Stopped> {
     if stopped.recv_timeout(time) == Err(RecvTimeoutError::Timeout) { Ok(()) } else { Err(Stopped) }
+}
+
+/// Adds what the cluster knows to `found`: its repairs, the details of each replica, and an entry for its
+/// list of pipelines.
+fn add_reports_of_cluster(found: &mut BTreeMap<String, Found>, cluster: &Cluster) {
+    for (name, entry) in found.iter_mut() {
+        entry.repairs.extend(cluster.take_repairs(name));
+    }
+    for name in cluster.statuses().into_keys() {
+        let details = cluster.details(&name);
+        found.entry(name).or_default().details = details;
+    }
+    if let Some(details) = cluster.list_details() {
+        found.insert(CLUSTER.to_owned(), Found { details: Some(details), ..Found::default() });
+    }
 }
 
 impl Observer {
@@ -231,99 +281,113 @@ impl Observer {
     /// Returns an entry for each pipeline, open or not, and for the cluster's list. A stream reports each of
     /// its repairs only once, so the caller must record them.
     fn ask_streams_and_replicas(&self) -> BTreeMap<String, Found> {
-        let mut found: BTreeMap<String, Found> = BTreeMap::new();
-        found.extend(self.pipelines.failures().into_keys().map(|name| (name, Found::default())));
-        for hosted in self.pipelines.list() {
-            let stream = hosted.pipeline.stream();
-            let damage = stream.damage().filter(|it| !it.may_be_torn).map(|it| it.message);
-            found.insert(
-                hosted.pipeline.spec().name.clone(),
-                Found { damage, repairs: stream.take_repairs(), details: None },
-            );
-        }
+        let mut found = self.ask_streams();
         if let Some(cluster) = &self.cluster {
-            for (name, entry) in &mut found {
-                entry.repairs.extend(cluster.take_repairs(name));
-            }
-            for name in cluster.statuses().into_keys() {
-                found.entry(name.clone()).or_default().details = cluster.details(&name);
-            }
-            if let Some(details) = cluster.list_details() {
-                found.insert(CLUSTER.to_owned(), Found { details: Some(details), ..Found::default() });
-            }
+            add_reports_of_cluster(&mut found, cluster);
         }
         found
     }
 
-    /// Runs a pass over each pipeline that is due, again and again until the server stops. A pipeline is due
-    /// if it has damage, if its record asks for an early pass, or once `interval` has elapsed since its last
-    /// pass began. Failed pipelines and stages are retried even while the scrub is turned off.
+    /// Returns the damage and the new repairs of each pipeline's stream.
+    fn ask_streams(&self) -> BTreeMap<String, Found> {
+        let mut found = BTreeMap::new();
+        // A pipeline that has failed to open has no stream to ask, so its entry is empty.
+        for name in self.pipelines.failures().into_keys() {
+            found.insert(name, Found::default());
+        }
+        for hosted in self.pipelines.list() {
+            let stream = hosted.pipeline.stream();
+            // A file that a crash may have left half written doesn't count: the stream uses its other copy.
+            let damage = stream.damage().filter(|it| !it.may_be_torn).map(|it| it.message);
+            let name = hosted.pipeline.spec().name.clone();
+            found.insert(name, Found { damage, repairs: stream.take_repairs(), details: None });
+        }
+        found
+    }
+
+    /// Runs a pass over each pipeline that is due, again and again until the server stops.
     pub(super) fn scrub(&self, stopped: &Receiver<()>) {
         let mut delay = START_DELAY;
         while pause(stopped, delay).is_ok() {
+            // This happens even while the scrub is turned off.
             self.retry_failed_pipelines();
-            let ScrubOptions { rate, interval } = *lock(&self.scrubs.options);
-            let is_due = |(_, record): &(&String, &Record)| {
-                record.damage.is_some()
-                    || record.rests_since.is_none_or(|since| since.elapsed() >= interval.0)
-            };
-            let due: Vec<_> =
-                lock(&self.scrubs.records).iter().filter(is_due).map(|(name, _)| name.clone()).collect();
-            if rate.0 > 0 {
-                for name in &due {
-                    if let Err(Stopped) = self.pass(name, stopped) {
-                        return;
-                    }
-                }
+            let options = *lock(&self.scrubs.options);
+            if let Err(Stopped) = self.run_due_passes(options, stopped) {
+                return;
             }
-            delay = interval.0.clamp(REOPEN_POLL_INTERVAL, POLL_INTERVAL);
+            delay = options.interval.0.clamp(REOPEN_POLL_INTERVAL, POLL_INTERVAL);
         }
     }
 
-    /// Reads all files of a pipeline, or of the cluster's list, at the configured rate. Compares the events
-    /// with another replica, and updates the pipeline's record.
-    fn pass(&self, name: &str, stopped: &Receiver<()>) -> Result<(), Stopped> {
-        let Some(mut scrub) = self.begin_pass(name) else { return Ok(()) };
-        let mut pass = Pass {
-            began: Instant::now(),
-            began_at: SystemTime::now(),
-            uncompared_events: 0,
-            difference: None,
-        };
-        let mut comparison = self.cluster.as_deref().map(|cluster| Comparison::new(cluster, name));
-        loop {
-            // The comparison needs the leader's epoch from before the events are read.
-            let epoch = comparison.as_ref().and_then(Comparison::epoch);
-            let scrubbed = match scrub.step() {
-                Ok(Some(scrubbed)) => scrubbed,
-                Ok(None) => break,
-                // A handover closes the stream, and the pass continues on the reopened one.
-                Err(Error::Fenced) if self.resume(name, &mut scrub, stopped)? => continue,
-                // The stream has recorded any damage. After other errors, too, the next pass follows soon.
-                Err(error) => {
-                    self.scrubs.update(name, |record| record.add_failure(&error));
-                    return Ok(());
-                }
-            };
-            match comparison.as_mut().map_or(Verdict::Same, |it| it.compare(&scrubbed, epoch)) {
-                Verdict::Same => {}
-                Verdict::Unknown => {
-                    pass.uncompared_events += scrubbed.events.end.abs_diff(scrubbed.events.start);
-                }
-                Verdict::Differs(text) => {
-                    let first = pass.difference.get_or_insert(text).clone();
-                    self.scrubs.update(name, |record| record.difference = Some(first));
-                }
-            }
-            self.scrubs.update(name, |record| record.read_bytes += scrubbed.bytes);
-            let is_enabled = self.pause_after(scrubbed.bytes.max(MIN_STEP_BYTES), stopped)?;
-            if !is_enabled {
-                return Ok(());
+    /// Runs one pass over each pipeline that is due now, unless a rate of 0 has turned the scrub off.
+    fn run_due_passes(&self, options: ScrubOptions, stopped: &Receiver<()>) -> Result<(), Stopped> {
+        let due = self.scrubs.due_pipelines(options.interval.0);
+        if options.rate.0 > 0 {
+            for name in &due {
+                self.pass(name, stopped)?;
             }
         }
+        Ok(())
+    }
+
+    /// Reads all files of a pipeline, or of the cluster's list, and updates its record.
+    fn pass(&self, name: &str, stopped: &Receiver<()>) -> Result<(), Stopped> {
+        let Some(mut scrub) = self.begin_pass(name) else { return Ok(()) };
+        let Some(pass) = self.read_whole_stream(name, &mut scrub, stopped)? else { return Ok(()) };
         let other_files = self.check_other_files(name);
         self.scrubs.update(name, |record| record.add_pass(pass, other_files));
         Ok(())
+    }
+
+    /// Reads a stream step by step at the configured rate, and compares its events with another replica.
+    /// Returns `None` if it doesn't reach the end, because of an error or because the scrub was turned off.
+    fn read_whole_stream(
+        &self,
+        name: &str,
+        scrub: &mut Scrub,
+        stopped: &Receiver<()>,
+    ) -> Result<Option<Pass>, Stopped> {
+        let mut pass = Pass::begin();
+        let mut comparison = self.cluster.as_deref().map(|cluster| Comparison::new(cluster, name));
+        loop {
+            // Only replicas of the same leader must agree, so note the leader's epoch before reading.
+            let epoch = comparison.as_ref().and_then(Comparison::epoch);
+            match scrub.step() {
+                Ok(Some(scrubbed)) => {
+                    let verdict =
+                        comparison.as_mut().map_or(Verdict::Same, |it| it.compare(&scrubbed, epoch));
+                    self.record_scrub_step(name, &mut pass, &scrubbed, verdict);
+                    let is_enabled = self.pause_after(scrubbed.bytes.max(MIN_STEP_BYTES), stopped)?;
+                    if !is_enabled {
+                        return Ok(None);
+                    }
+                }
+                Ok(None) => return Ok(Some(pass)),
+                Err(error) => {
+                    // A handover closes the stream, and the pass continues on the reopened one.
+                    let was_closed = matches!(error, Error::Fenced);
+                    let has_resumed = was_closed && self.resume(name, scrub, stopped)?;
+                    if !has_resumed {
+                        self.scrubs.update(name, |record| record.add_failure(&error));
+                        return Ok(None);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Adds one step, and the verdict of its comparison, to the pass and to the pipeline's record.
+    fn record_scrub_step(&self, name: &str, pass: &mut Pass, scrubbed: &Scrubbed, verdict: Verdict) {
+        match verdict {
+            Verdict::Same => {}
+            Verdict::Unknown => pass.uncompared_events += scrubbed.events.end.abs_diff(scrubbed.events.start),
+            // The record shows the pass's first difference at once, without waiting for its end.
+            Verdict::Differs(text) => {
+                let first = pass.difference.get_or_insert(text).clone();
+                self.scrubs.update(name, |record| record.difference = Some(first));
+            }
+        }
+        self.scrubs.update(name, |record| record.read_bytes += scrubbed.bytes);
     }
 
     /// Throttles the scrub after it has read `bytes`, by sleeping as long as those bytes take at the

@@ -57,37 +57,68 @@ impl Watch {
             return Ok(());
         }
         self.note_version = version;
-        let Some(stored) = Manifest::load(log)?.filter(|it| *it != self.stored) else { return Ok(()) };
-        // The manifest comes too late if it has other rules for an entry that the run has read.
-        let is_late = stored.strict_from.min(next) != self.planned.strict_from.min(next);
-        if is_late || !self.planned.runs_like(&stored) {
+        let Some(stored) = Manifest::load(log)? else { return Ok(()) };
+        if stored == self.stored {
+            return Ok(());
+        }
+        if !self.has_same_rules_below(&stored, next) || !self.planned.runs_like(&stored) {
             return Err(RunError::Replan);
         }
-        ports.strict_from.set(stored.strict_from);
-        self.planned = stored.clone();
-        self.stored = stored;
+        self.switch_to(stored, ports);
         Ok(())
     }
 
-    /// Returns true if the run may go on under these decisions. They may lack one with which it has started,
-    /// because a new leader undoes what a former one hasn't replicated.
+    /// Whether `other` has the same rules as the plan for the entries below `next`, which the run has read.
+    /// If not, it comes too late for this run.
+    fn has_same_rules_below(&self, other: &Manifest, next: Sequence) -> bool {
+        // The rules change at `strict_from`, which may therefore move only among the unread entries.
+        let ours = self.planned.strict_from;
+        let theirs = other.strict_from;
+        ours == theirs || (ours >= next && theirs >= next)
+    }
+
+    /// Lets the run go on under a manifest that is stored in the log.
+    fn switch_to(&mut self, stored: Manifest, ports: &Ports) {
+        ports.strict_from.set(stored.strict_from);
+        self.planned = stored.clone();
+        self.stored = stored;
+    }
+
+    /// Returns true if the run may go on under these decisions, which are the log's current ones.
     fn fits(&self, decisions: &Decisions) -> bool {
-        !decisions.is_tentative
-            && decisions.skips == self.skips
-            && decisions.accepted_below >= self.accepted_below
+        // The last skip isn't known to be replicated yet, so it may still be undone.
+        if decisions.is_tentative {
+            return false;
+        }
+        // A decision with which the run has started may be gone, because a new leader undoes what a former
+        // one hasn't replicated.
+        let has_same_skips = decisions.skips == self.skips;
+        let still_accepts_divergence = decisions.accepted_below >= self.accepted_below;
+        has_same_skips && still_accepts_divergence
     }
 
     /// Returns true if the run needs a new plan before it can go live with a log that ends at `end`. A change
-    /// such as a new stateful stage or a reshard applies from the end of the log on. A standby plans such a
-    /// change without a sequence, and a leader's plan has the wrong sequence if the end has moved since.
+    /// such as a new stateful stage or a reshard applies from the end of the log on, so the plan must have
+    /// that sequence for it.
     pub(crate) fn is_premature(&self, end: Sequence) -> bool {
-        let mut stateful = self.planned.stages.iter().filter(|stage| !stage.is_effect);
-        let is_placed = stateful.all(|stage| stage.first.max(stage.resharded_at) <= end);
-        let has_moved = self.planned_at.is_some_and(|at| at != end && self.planned != self.stored);
-        !is_placed
-            || has_moved
-            || self.planned.messages_from == UNRECORDED
-            || self.planned.rebuilt_at == UNRECORDED
+        self.has_unplaced_change(end) || self.has_changes_for_other_end(end)
+    }
+
+    /// Whether the plan has a change that has no place yet in a log that ends at `end`.
+    fn has_unplaced_change(&self, end: Sequence) -> bool {
+        // A standby plans each change at `UNRECORDED`, which lies after every entry.
+        let plan = &self.planned;
+        if plan.messages_from == UNRECORDED || plan.rebuilt_at == UNRECORDED {
+            return true;
+        }
+        let mut stateful = plan.stages.iter().filter(|stage| !stage.is_effect);
+        stateful.any(|stage| stage.first > end || stage.resharded_at > end)
+    }
+
+    /// Whether a leader has planned changes while the log ended elsewhere than at `end`.
+    fn has_changes_for_other_end(&self, end: Sequence) -> bool {
+        let Some(end_when_planned) = self.planned_at else { return false };
+        end_when_planned != end && self.planned != self.stored
     }
 
     /// Returns the sequence after which this run's snapshots must have the same hashes as the leader's, or
@@ -96,34 +127,46 @@ impl Watch {
         self.planned.first_compared_snapshot(self.first)
     }
 
-    /// Returns a sequence if this standby must replace its states with a snapshot that the leader takes after
-    /// that sequence. That is so if the leader runs the same `build`, but this run may have other states: a
-    /// new build may keep more in its states, and each replica began to do that at its own upgrade.
+    /// Returns a sequence if this standby, which runs `build`, must replace its states with a snapshot that
+    /// the leader takes after that sequence.
     pub(crate) fn adopts_snapshot_after(&self, build: u32) -> Option<Sequence> {
-        let must_adopt = self.stored.build == build && !self.stored.shares_states(self.first);
-        if must_adopt { Some(self.stored.build_from) } else { None }
+        let leader_runs_same_build = self.stored.build == build;
+        // A new build may keep more in its states, and each replica began to do that at its own upgrade.
+        let states_may_differ = !self.stored.shares_states(self.first);
+        if leader_runs_same_build && states_may_differ { Some(self.stored.build_from) } else { None }
     }
 
-    /// Stores the planned manifest, whose changes then apply from the current end of the log on. If the last
-    /// leader had another `build`, or may have had other states than this run, the manifest also records that
-    /// standbys must adopt a later snapshot.
+    /// Stores the planned manifest, whose changes then apply from the current end of the log on. `build` is
+    /// the version that this new leader runs.
     pub(crate) fn record(&mut self, log: &Stream, ports: &Ports, build: u32) -> Result<(), Failure> {
-        let mut recorded = self.planned.clone().recorded_at(log.next_sequence());
-        // Earlier releases don't record the build, but it had at least the log's version.
-        let last_build = i64::from(recorded.build).max(ports.version.get());
-        if last_build != i64::from(build) || !recorded.shares_states(self.first) {
-            recorded.build = build;
-            recorded.build_from = log.next_sequence();
-        }
-        if recorded != self.stored {
-            recorded.generation = self.stored.generation + 1;
-        }
-        if Manifest::load(log).ok().flatten().as_ref() != Some(&recorded) {
+        let recorded = self.manifest_to_record(log, ports, build);
+        // A note that can't be read is overwritten.
+        let is_saved = matches!(Manifest::load(log), Ok(Some(saved)) if saved == recorded);
+        if !is_saved {
             recorded.save(log)?;
         }
-        ports.strict_from.set(recorded.strict_from);
-        self.planned = recorded.clone();
-        self.stored = recorded;
+        self.switch_to(recorded, ports);
         Ok(())
+    }
+
+    /// Returns the planned manifest as it must be stored for a leader that goes live now.
+    fn manifest_to_record(&self, log: &Stream, ports: &Ports, build: u32) -> Manifest {
+        let mut manifest = self.planned.clone().recorded_at(log.next_sequence());
+        if self.may_differ_from_last_leader(&manifest, ports, build) {
+            // This tells the standbys to adopt a later snapshot.
+            manifest.build = build;
+            manifest.build_from = log.next_sequence();
+        }
+        if manifest != self.stored {
+            manifest.generation = self.stored.generation + 1;
+        }
+        manifest
+    }
+
+    /// Whether the last leader had another `build`, or may have had other states than this run.
+    fn may_differ_from_last_leader(&self, manifest: &Manifest, ports: &Ports, build: u32) -> bool {
+        // Earlier releases don't record the build, but it had at least the log's version.
+        let last_build = i64::from(manifest.build).max(ports.version.get());
+        last_build != i64::from(build) || !manifest.shares_states(self.first)
     }
 }

@@ -24,6 +24,18 @@ pub(crate) struct Outbox {
     pub(crate) logged: Option<Cause>,
 }
 
+impl Outbox {
+    /// Returns how far the effect's position may move.
+    fn safe_position(&self) -> Sequence {
+        match self.calls.front() {
+            // Stay at the call that has caused this uncommitted follow-up, so that a crash repeats the effect
+            // instead of losing the follow-up.
+            Some(follow_up) => follow_up.cause.sequence,
+            None => self.finished,
+        }
+    }
+}
+
 /// Connects a stage with an effect.
 pub(crate) struct EffectPort {
     pub(crate) stage: usize,
@@ -62,13 +74,12 @@ impl EffectPort {
     }
 
     /// Changes the outbox of follow-up calls, and notes that the effect has run for every call below
-    /// `finished`. The effect's position then moves there, but not past the call that has caused the first
-    /// uncommitted follow-up. So a crash repeats the effect instead of losing that follow-up.
+    /// `finished`. The effect's position then moves as far as the outbox allows.
     pub(crate) fn update_outbox<T>(&self, finished: Sequence, change: impl FnOnce(&mut Outbox) -> T) -> T {
         let mut outbox = lock(&self.outbox);
         let result = change(&mut outbox);
         outbox.finished = outbox.finished.max(finished);
-        self.advance(outbox.calls.front().map_or(outbox.finished, |call| call.cause.sequence));
+        self.advance(outbox.safe_position());
         result
     }
 

@@ -89,6 +89,17 @@ pub(crate) struct Head<'a> {
     rest: Fields<'a>,
 }
 
+/// The optional parts of a snapshot, in the order in which they are stored.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Part {
+    /// The manifest and the samples.
+    Manifest,
+    Clients,
+    /// The continued identity and the sessions.
+    Sessions,
+    Channels,
+}
+
 impl Snapshot {
     /// Creates a snapshot. It leaves out the empty parts, which belong to new stages that haven't started.
     pub(crate) fn new(
@@ -120,10 +131,25 @@ impl Snapshot {
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
+        let mut bytes = self.encode_head();
+        self.replies.encode(&mut bytes);
+        bytes.extend((self.states.len() as u64).to_le_bytes());
+        for saved in &self.states {
+            put_bytes(&mut bytes, saved.stage.as_bytes());
+            put_bytes(&mut bytes, &saved.bytes);
+        }
+        // A snapshot of an older build has no manifest, and ends here.
+        if let Some(manifest) = &self.manifest {
+            self.encode_optional_parts(manifest, &mut bytes);
+        }
+        bytes
+    }
+
+    /// Encodes the first fields, which `head` decodes.
+    fn encode_head(&self) -> Vec<u8> {
         let Cursor { next, time, version } = self.cursor;
         let Produced { count, last } = self.produced;
-        let has_channels = !self.channels.is_empty();
-        let format = if has_channels { FORMAT_WITH_CHANNELS } else { FORMAT };
+        let format = if self.channels.is_empty() { FORMAT } else { FORMAT_WITH_CHANNELS };
         let mut bytes = format.to_le_bytes().to_vec();
         bytes.extend(next.to_le_bytes());
         bytes.extend(time.to_le_bytes());
@@ -131,34 +157,40 @@ impl Snapshot {
         bytes.extend(count.to_le_bytes());
         bytes.extend(last.sequence.to_le_bytes());
         bytes.extend(last.index.to_le_bytes());
-        self.replies.encode(&mut bytes);
-        bytes.extend((self.states.len() as u64).to_le_bytes());
-        for saved in &self.states {
-            put_bytes(&mut bytes, saved.stage.as_bytes());
-            put_bytes(&mut bytes, &saved.bytes);
-        }
-        let Some(manifest) = &self.manifest else { return bytes };
-        put_bytes(&mut bytes, &manifest.encode());
-        bytes.extend((self.samples.len() as u64).to_le_bytes());
-        for sample in &self.samples {
-            sample.encode(&mut bytes);
-        }
-        // The remaining parts are optional. Each is written if it, or any later part, has content.
-        let writes_sessions =
-            self.continued != Identity::default() || !self.sessions.is_empty() || has_channels;
-        let writes_clients = !self.clients.is_empty() || writes_sessions;
-        if writes_clients {
-            put_bytes(&mut bytes, &self.clients);
-        }
-        if writes_sessions {
-            put_bytes(&mut bytes, self.continued.caller.as_ref().map_or("", Caller::as_str).as_bytes());
-            bytes.extend(self.continued.session.map_or(NO_SESSION, u64::from).to_le_bytes());
-            put_bytes(&mut bytes, &self.sessions);
-        }
-        if has_channels {
-            self.channels.encode(&mut bytes);
-        }
         bytes
+    }
+
+    /// Encodes the parts that follow the states, up to the last one that has content.
+    fn encode_optional_parts(&self, manifest: &Manifest, into: &mut Vec<u8>) {
+        put_bytes(into, &manifest.encode());
+        into.extend((self.samples.len() as u64).to_le_bytes());
+        for sample in &self.samples {
+            sample.encode(into);
+        }
+        let last_part = self.last_part_with_content();
+        if last_part >= Part::Clients {
+            put_bytes(into, &self.clients);
+        }
+        if last_part >= Part::Sessions {
+            put_bytes(into, self.continued.caller.as_ref().map_or("", Caller::as_str).as_bytes());
+            into.extend(self.continued.session.map_or(NO_SESSION, u64::from).to_le_bytes());
+            put_bytes(into, &self.sessions);
+        }
+        if last_part == Part::Channels {
+            self.channels.encode(into);
+        }
+    }
+
+    fn last_part_with_content(&self) -> Part {
+        if !self.channels.is_empty() {
+            Part::Channels
+        } else if self.continued != Identity::default() || !self.sessions.is_empty() {
+            Part::Sessions
+        } else if !self.clients.is_empty() {
+            Part::Clients
+        } else {
+            Part::Manifest
+        }
     }
 
     /// Decodes only the first fields of a snapshot: its place in the log, and the outputs up to there. `rest`

@@ -41,6 +41,14 @@ struct Unclosed {
     since: Instant,
 }
 
+/// How a restart continues: it resumes at `offset`, after so many `lines`, or it decodes the first `replay`
+/// bytes again.
+struct RestartPoint {
+    offset: u64,
+    lines: u64,
+    replay: u64,
+}
+
 impl Tail {
     /// Restores the decoder to the stored position.
     pub(super) fn new(
@@ -50,15 +58,7 @@ impl Tail {
         entry: &Entry,
         content: &Content,
     ) -> Result<Self, Stop> {
-        // The position is stored either as an offset at which a decoder can resume, or as bytes to replay.
-        let has_resume_offset = known.offset > 0 && known.offset >= known.replay;
-        let can_resume = has_resume_offset && options.format != Format::Csv;
-        if can_resume && let Some(checksum) = known.checksum {
-            reading.decoder = Decoder::resume(options, known.lines);
-            reading.checksum = checksum;
-        } else if known.consumed() > 0 {
-            replay(&mut reading, entry, content, known.consumed())?;
-        }
+        restore_decoder(&mut reading, options, known, entry, content)?;
         reading.events = known.events;
         reading.published = known.published;
         let path = entry.path.clone();
@@ -115,38 +115,67 @@ impl Tail {
         });
     }
 
-    /// Records the number of published events, and the CSV schema if the decoder has one. Also records the
-    /// checksum if it covers exactly the published events.
+    /// Records what has been published so far.
     fn record_published(&self, known: &mut Known) {
         let Reading { decoder, events, published, checksum, .. } = &self.reading;
         known.published = *published;
-        known.schema = decoder.schema().or(known.schema.take());
-        // `checksum` covers `events`, which is lower while a pass skips what an earlier pass has published.
+        if let Some(csv_schema) = decoder.schema() {
+            known.schema = Some(csv_schema);
+        }
+        // `checksum` covers the `events` that were read. Those are fewer than the published ones while the
+        // file is read a second time, and the events that are published already are being skipped.
         if events == published {
             known.published_checksum = Some((*published, *checksum));
         }
     }
 
-    /// Records the decoder's position, if a restart could resume there.
+    /// Records the decoder's position. If a restart couldn't continue there, the earlier position stays.
     fn record_position(&self, known: &mut Known) {
-        let Reading { decoder, events, checksum, .. } = &self.reading;
-        if let Some((unfinished_bytes, lines)) = decoder.checkpoint() {
-            known.offset = self.offset - unfinished_bytes as u64;
-            known.lines = lines;
-            known.replay = 0;
-        } else if decoder.is_settled() {
-            // This format has no checkpoints, so a restart decodes these bytes again.
-            known.offset = 0;
-            known.lines = 0;
-            known.replay = self.offset;
-        } else {
-            // A part of an event is buffered, so the earlier position stays.
-            return;
-        }
-        known.events = *events;
-        known.checksum = Some(*checksum);
+        let Some(point) = self.restart_point() else { return };
+        known.offset = point.offset;
+        known.lines = point.lines;
+        known.replay = point.replay;
+        known.events = self.reading.events;
+        known.checksum = Some(self.reading.checksum);
+        // `size` is the file's size on disk once all of it is read. Until then, it is the offset.
         known.size = if known.is_read() { known.version.size } else { known.offset };
     }
+
+    /// Returns how a restart gets back to the decoder's position, or `None` if it can't.
+    fn restart_point(&self) -> Option<RestartPoint> {
+        let decoder = &self.reading.decoder;
+        if let Some((undecoded_bytes, lines)) = decoder.checkpoint() {
+            return Some(RestartPoint { offset: self.offset - undecoded_bytes as u64, lines, replay: 0 });
+        }
+        // This format has no checkpoints, so a restart decodes all these bytes again. They must not end in
+        // the middle of an event.
+        let is_between_events = decoder.is_settled();
+        is_between_events.then_some(RestartPoint { offset: 0, lines: 0, replay: self.offset })
+    }
+}
+
+/// Brings the decoder and the checksum of `reading` to the position in `known`. It skips the bytes before
+/// that position if it can, and decodes them again otherwise.
+fn restore_decoder(
+    reading: &mut Reading,
+    options: Options,
+    known: &Known,
+    entry: &Entry,
+    content: &Content,
+) -> Result<(), Stop> {
+    if known.consumed() == 0 {
+        return Ok(());
+    }
+    // The position is stored either as an offset at which a decoder can resume, or as bytes to replay.
+    let is_stored_as_offset = known.offset >= known.replay;
+    let can_skip = is_stored_as_offset && options.format != Format::Csv;
+    // Skipping needs the stored checksum, because only decoding would compute it again.
+    if can_skip && let Some(checksum) = known.checksum {
+        reading.decoder = Decoder::resume(options, known.lines);
+        reading.checksum = checksum;
+        return Ok(());
+    }
+    replay(reading, entry, content, known.consumed())
 }
 
 /// Decodes a file's first `bytes` again without publishing, for a decoder that can't resume at an offset.
@@ -172,26 +201,39 @@ pub(super) fn options(input: &FileInput, known: &Known) -> Options {
 
 /// Returns the checksum of the first `count` events of a file, or `None` if the file has fewer. Invalid lines
 /// are ignored.
-pub(super) fn checksum_of(entry: &Entry, options: Options, mut count: u64) -> io::Result<Option<u32>> {
+pub(super) fn checksum_of(entry: &Entry, options: Options, count: u64) -> io::Result<Option<u32>> {
     let mut reader = entry.open()?.reader(0)?;
     let mut decoder = Decoder::new(options);
-    let mut sum = 0;
-    let mut has_ended = false;
-    while count > 0 && !has_ended {
-        match read_chunk(&mut reader)? {
-            Some(chunk) => decoder.push(chunk),
-            None => {
-                decoder.finish();
-                has_ended = true;
-            }
-        }
+    let mut sum = PartialChecksum { value: 0, missing_events: count };
+    while sum.missing_events > 0 {
+        let Some(chunk) = read_chunk(&mut reader)? else {
+            // The end of the file may complete a last event.
+            decoder.finish();
+            sum.add_decoded(&mut decoder);
+            break;
+        };
+        decoder.push(chunk);
+        sum.add_decoded(&mut decoder);
+    }
+    Ok(if sum.missing_events == 0 { Some(sum.value) } else { None })
+}
+
+/// A checksum of a fixed number of events, while it is being computed.
+struct PartialChecksum {
+    value: u32,
+    missing_events: u64,
+}
+
+impl PartialChecksum {
+    /// Takes the decoder's complete events, and adds as many as are missing.
+    fn add_decoded(&mut self, decoder: &mut Decoder) {
+        // `flatten` skips the errors of invalid lines.
         for events in decoder.by_ref().flatten() {
-            let taken = count.min(events.len() as u64);
-            sum = checksum(sum, events.iter().take(taken as usize));
-            count -= taken;
+            let taken = self.missing_events.min(events.len() as u64);
+            self.value = checksum(self.value, events.iter().take(taken as usize));
+            self.missing_events -= taken;
         }
     }
-    Ok((count == 0).then_some(sum))
 }
 
 pub(super) fn read_chunk(reader: &mut impl Read) -> io::Result<Option<Bytes>> {

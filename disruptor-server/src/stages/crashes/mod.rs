@@ -28,7 +28,7 @@ use std::time::UNIX_EPOCH;
 pub(crate) use self::guard::CrashGuard;
 use self::log::hash;
 use self::open::Open;
-use self::verdict::Verdict;
+use self::verdict::{Record, Verdict};
 use crate::util::{self, lock};
 
 /// What a stage does between events. These values are stored in place of a sequence.
@@ -65,21 +65,31 @@ impl Drop for CrashWatch {
     }
 }
 
+/// Brings `records` up to date: drops the expired ones, and adds the previous process's crash, if it had one.
+/// Returns the number of crashes in a row, which is 0 after a clean stop.
+fn judge_previous_process(directory: &Path, records: &mut Vec<Record>, now: u64) -> u64 {
+    let crash = log::read(directory);
+    verdict::expire(records, now);
+    let Some(crash) = crash else { return 0 };
+    verdict::judge(records, &crash, now);
+    let crashes = verdict::consecutive_crashes(&crash, now);
+    tracing::debug!(crashes, ?records, "the previous process has crashed");
+    crashes
+}
+
+/// Whether a stage has yet to retry something that may have crashed the process.
+fn has_suspects(records: &[Record]) -> bool {
+    records.iter().any(|record| matches!(record.verdict, Verdict::Suspect | Verdict::Paused))
+}
+
 impl Crashes {
     /// Analyses the previous process's crash, if there was one, and starts to record crashes of this process.
     /// The caller must hold the directory's lock.
     pub(crate) fn watch(&self, directory: &Path) -> CrashWatch {
         let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
         let stored = records::load(directory);
-        let crash = log::read(directory);
         let mut records = stored.clone();
-        verdict::expire(&mut records, now);
-        let mut crashes = 0;
-        if let Some(crash) = &crash {
-            verdict::judge(&mut records, crash, now);
-            crashes = verdict::consecutive_crashes(crash, now);
-            tracing::debug!(crashes, ?records, "the previous process has crashed");
-        }
+        let crashes = judge_previous_process(directory, &mut records, now);
         let log = match log::create(directory, now, crashes) {
             Ok(log) => log,
             Err(error) => {
@@ -93,9 +103,8 @@ impl Crashes {
             records::store(directory, &records);
         }
         signals::install();
-        let has_suspects = records.iter().any(|it| matches!(it.verdict, Verdict::Suspect | Verdict::Paused));
-        // Suspects that haven't been retried count as one crash, so that the stages keep writing markers.
-        let crashes = if has_suspects { crashes.max(1) } else { crashes };
+        // Suspects count as one crash, so that the stages keep writing down which event they are handling.
+        let crashes = if has_suspects(&records) { crashes.max(1) } else { crashes };
         let open = Arc::new(Open::new(directory, log, crashes, records));
         *lock(&self.0) = Some(Arc::clone(&open));
         CrashWatch(Some(open))

@@ -99,6 +99,18 @@ fn is_in_stream(events: &mut Consumer, stamp: &Stamp) -> io::Result<Option<bool>
     }
 }
 
+/// Truncates a file after its last complete line, unless another program has written that line. Returns where
+/// the line ends.
+fn remove_incomplete_line(file: &File) -> io::Result<End> {
+    let end = find_end(file)?;
+    // The stage writes only events, so any other complete line is another program's.
+    let ends_with_foreign_line = end.length > 0 && end.last.is_none();
+    if !ends_with_foreign_line {
+        file.set_len(end.length)?;
+    }
+    Ok(end)
+}
+
 struct Files {
     ledger: Ledger,
     rotate_bytes: u64,
@@ -108,7 +120,7 @@ struct Files {
     has_new_file: bool,
     current: Option<Current>,
     /// Events up to this sequence may already have been written.
-    written: Sequence,
+    maybe_written_up_to: Sequence,
     search: Option<Search>,
     writer: Writer,
     buffer: BytesMut,
@@ -140,14 +152,28 @@ impl Current {
         // that never reached the disk, and the sync below wouldn't write them. So drop the cached pages, and
         // read what the disk really has.
         evict(&file);
-        let End { length, last } = find_end(&file)?;
-        // Cut off an incomplete line, unless the line before it shows that another program has written here.
-        let ends_with_foreign_line = length > 0 && last.is_none();
-        if !ends_with_foreign_line {
-            file.set_len(length)?;
-        }
+        let End { length, last } = remove_incomplete_line(&file)?;
         file.sync_data()?;
-        Ok(last.map(|last| Self { file, path, length, synced: length, last: last.sequence }))
+        let Some(last_event) = last else { return Ok(None) };
+        Ok(Some(Self { file, path, length, synced: length, last: last_event.sequence }))
+    }
+
+    /// Appends complete lines, without a sync. Fails unless the file really has them afterwards.
+    fn append(&mut self, lines: &[u8]) -> io::Result<()> {
+        if let Err(error) = self.file.write_all(lines) {
+            // Some of the bytes may have reached the file, as on a full disk.
+            self.cut(self.length);
+            return Err(error);
+        }
+        self.length += lines.len() as u64;
+        // Check that the file wasn't deleted or truncated during the write. A rename is harmless, because the
+        // renamed file still contains the lines.
+        let has_lines = self.file.metadata().is_ok_and(|it| it.nlink() > 0 && it.len() == self.length);
+        if !has_lines {
+            let name = self.path.file_name().unwrap_or_default().display();
+            return Err(io::Error::other(format!("{name} was removed or changed during a write")));
+        }
+        Ok(())
     }
 
     /// Whether the file still has its original name, and its length matches what the stage wrote.
@@ -181,7 +207,7 @@ impl Files {
         let is_bare = false;
         Ok(Self {
             // If the last event is unknown, any event may be in the older files.
-            written: last.unwrap_or(Sequence::MAX),
+            maybe_written_up_to: last.unwrap_or(Sequence::MAX),
             ledger,
             rotate_bytes: stage.rotate.0,
             keep: stage.keep,
@@ -198,23 +224,32 @@ impl Files {
         Failure::Wait(format!("cannot write to {}: {error}", self.ledger.directory().display()))
     }
 
-    /// Whether the stage's files already contain the line of the event `sequence`, because it was written
-    /// before a crash or a failure. That line is the last in the buffer, and begins at the offset `start`.
+    /// Searches the stage's files for the line of the event `sequence`, which may have been written before a
+    /// crash or a failure. The buffer has that line from the offset `start` to its end.
     fn has_line(&mut self, sequence: Sequence, start: usize) -> io::Result<bool> {
-        // A search only moves forward, so a batch that is retried needs a new one.
-        let mut search = match self.search.take() {
-            Some(search) if search.position < sequence => search,
-            _ => Search::new(self.ledger.since(sequence)),
-        };
+        let mut search = self.take_search(sequence);
         let has_line = search.has(sequence, &self.buffer[start..])?;
+        self.prepare_next_search(search, sequence);
+        Ok(has_line)
+    }
+
+    /// Returns a search that can find the event `sequence`: the previous one if possible, or else a new one.
+    fn take_search(&mut self, sequence: Sequence) -> Search {
+        match self.search.take() {
+            Some(search) if search.position < sequence => search,
+            // A search only moves forward, so a batch that is retried needs a new one too.
+            _ => Search::new(self.ledger.since(sequence)),
+        }
+    }
+
+    /// Keeps a search that has just looked for `sequence`, if later events may be in the files too.
+    fn prepare_next_search(&mut self, search: Search, sequence: Sequence) {
         if search.has_ended() {
             // The files end here, so later events can't be in them, and need no search.
-            self.written = self.written.min(sequence);
-        } else if sequence < self.written {
-            // Later events may be in the files too, and their search continues from here.
+            self.maybe_written_up_to = self.maybe_written_up_to.min(sequence);
+        } else if sequence < self.maybe_written_up_to {
             self.search = Some(search);
         }
-        Ok(has_line)
     }
 
     /// Whether the buffer, which begins with the event `first`, can be appended to the current file. It can't
@@ -241,22 +276,20 @@ impl Files {
                 self.current.insert(Current { file, path, length: 0, synced: 0, last: NO_EVENT })
             }
         };
-        if let Err(error) = current.file.write_all(&self.buffer) {
-            // A part of the buffer may have reached the file, as on a full disk.
-            current.cut(current.length);
-            return Err(error);
-        }
-        current.length += self.buffer.len() as u64;
-        // Check that the file wasn't deleted or truncated during the write. A rename is harmless, because the
-        // renamed file still contains the lines.
-        let has_lines = current.file.metadata().is_ok_and(|it| it.nlink() > 0 && it.len() == current.length);
-        if !has_lines {
-            let name = current.path.file_name().unwrap_or_default().display();
-            return Err(io::Error::other(format!("{name} was removed or changed during a write")));
-        }
+        current.append(&self.buffer)?;
         current.last = self.newest;
-        self.written = self.written.max(self.newest);
+        self.maybe_written_up_to = self.maybe_written_up_to.max(self.newest);
         Ok(())
+    }
+
+    /// Removes the oldest files, if the stage's option `keep` limits their number.
+    fn remove_old_files(&mut self) -> Result<(), Failure> {
+        let Some(keep) = self.keep else { return Ok(()) };
+        // The newest file always stays, because it is being written.
+        self.ledger.remove_old(keep.max(1) as usize).map_err(|error| {
+            let directory = self.ledger.directory().display();
+            Failure::Wait(format!("cannot remove old files from {directory}: {error}"))
+        })
     }
 }
 
@@ -284,7 +317,7 @@ impl Handler for Files {
         let sequence = event.sequence;
         let start = self.buffer.len();
         self.writer.write(event, &mut self.buffer);
-        let is_in_files = sequence <= self.written
+        let is_in_files = sequence <= self.maybe_written_up_to
             && self.has_line(sequence, start).map_err(|error| self.failed(&error))?;
         if is_in_files {
             self.buffer.truncate(start);
@@ -294,25 +327,22 @@ impl Handler for Files {
         Ok(Taken::Passed)
     }
 
+    /// Writes the batch's lines to the current file, or to a new one.
     fn finish(&mut self) -> Result<(), Failure> {
         if self.buffer.is_empty() {
             return Ok(());
         }
         let first = Stamp::of_line(&self.buffer).expect("each line begins with sequence and time");
         if !self.can_append(first.sequence) {
+            // Close the current file, so that `append_buffer` creates a new one.
             self.sync()?;
             self.current = None;
         }
         self.append_buffer(first).map_err(|error| self.failed(&error))?;
-        if self.has_new_file
-            && let Some(keep) = self.keep
-        {
-            self.ledger.remove_old(keep.max(1) as usize).map_err(|error| {
-                let directory = self.ledger.directory().display();
-                Failure::Wait(format!("cannot remove old files from {directory}: {error}"))
-            })?;
+        if self.has_new_file {
+            self.remove_old_files()?;
+            self.has_new_file = false;
         }
-        self.has_new_file = false;
         Ok(())
     }
 

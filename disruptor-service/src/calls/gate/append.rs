@@ -11,14 +11,37 @@ use crate::base::identity::Caller;
 use crate::base::sync::{self, lock};
 use crate::stored::entry::{Entry, OwnCall, Record, SessionEntry};
 
+/// Returns the encoded origin of each entry if the entries are messages, and nothing if none of them is.
+fn encode_origins(entries: &[Entry<'_>]) -> Vec<String> {
+    let mut origins = Vec::new();
+    for entry in entries {
+        if let Entry::Call { origin, .. } = entry {
+            origins.push(origin.encode());
+        }
+    }
+    assert!(
+        origins.is_empty() || origins.len() == entries.len(),
+        "messages are written apart from other entries"
+    );
+    origins
+}
+
 impl<R> Inner<R> {
     /// Returns the sequence after the last entry that can change a state.
     ///
     /// If a disk failure has lost that entry, returns the sequence after all surviving entries, because any
     /// of them may be a change that the stages haven't handled yet.
     fn changes_end(&self) -> Sequence {
-        let receipts = [&self.last, &self.last_change].into_iter().flatten();
-        receipts.map(kept_end).fold(self.end_before_loss, Sequence::max)
+        let after_last_call = self.last.as_ref().map_or(0, kept_end);
+        let after_other_changes = self.last_change.as_ref().map_or(0, kept_end);
+        // `end_before_loss` stands in for a lost call whose receipt was removed from `last`.
+        after_last_call.max(after_other_changes).max(self.end_before_loss)
+    }
+
+    /// Fails with `Busy` while a backup keeps the entries of channels out of the log.
+    fn check_channels_not_held(&self) -> Result<(), CallError> {
+        let is_held = self.channels_held_until.is_some_and(|until| Instant::now() < until);
+        if is_held { Err(CallError::Busy) } else { Ok(()) }
     }
 
     /// Publishes scheduled calls or follow-up calls.
@@ -103,36 +126,41 @@ impl<R> Gate<R> {
         arrived: Instant,
     ) -> Result<Receipt, CallError> {
         let encoded: Vec<_> = entries.iter().map(Entry::encode).collect();
-        let mut causations = Vec::new();
-        for entry in entries {
-            if let Entry::Call { origin, .. } = entry {
-                causations.push(origin.encode());
-            }
-        }
-        let are_messages = !causations.is_empty();
-        assert!(
-            !are_messages || causations.len() == entries.len(),
-            "messages are written apart from other entries"
-        );
+        let origins = encode_origins(entries);
         let events = encoded.iter().enumerate().map(|(index, (kind, payload))| {
             let event = message(payload, entries[index].caller()).kind(kind.unwrap_or_default());
-            if are_messages { event.causation(&causations[index]) } else { event }
+            match origins.get(index) {
+                Some(origin) => event.causation(origin),
+                None => event,
+            }
         });
+        // Only messages have an origin.
+        let are_messages = !origins.is_empty();
         let inner = &mut *lock(&self.inner);
-        // Messages are calls. So they need a gate that accepts calls, and must not overtake the scheduled
-        // calls that were due when the messages arrived.
-        if are_messages && !inner.accepts_calls {
-            return Err(CallError::Closed);
-        }
-        let is_held = inner.channels_held_until.is_some_and(|until| Instant::now() < until);
-        if is_held || (are_messages && inner.is_overtaking(Some(arrived), self.processed())) {
-            return Err(CallError::Busy);
+        if are_messages {
+            self.check_messages_may_enter(inner, arrived)?;
+        } else {
+            inner.check_channels_not_held()?;
         }
         let receipt = inner.log.as_mut().ok_or(CallError::Closed)?.try_publish_batch(events)?;
         if entries.iter().any(Entry::can_change_state) {
             inner.last_change = Some(receipt.clone());
         }
         Ok(receipt)
+    }
+
+    /// Fails unless messages from another service may enter the log now. Messages are calls, so they need a
+    /// gate that accepts calls.
+    fn check_messages_may_enter(&self, inner: &mut Inner<R>, arrived: Instant) -> Result<(), CallError> {
+        if !inner.accepts_calls {
+            return Err(CallError::Closed);
+        }
+        inner.check_channels_not_held()?;
+        // Scheduled calls that were due by the time `arrived` go first.
+        if inner.is_overtaking(Some(arrived), self.processed()) {
+            return Err(CallError::Busy);
+        }
+        Ok(())
     }
 
     /// Writes the entries that close sessions. They are exempt from the limit on calls in flight, because

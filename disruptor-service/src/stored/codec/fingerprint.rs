@@ -75,25 +75,38 @@ fn named(kind: Kind, name: &str) -> u64 {
     if name.len() > MAX_SHORT_TEXT_BYTES {
         return XxHash64::oneshot(kind as u64, name.as_bytes());
     }
-    // The first and the last bytes overlap, and with the length they determine the text.
     let bytes = name.as_bytes();
-    let head = kind as u64 | (name.len() as u64) << 8;
-    if let (Some(start), Some(end)) = (bytes.first_chunk::<8>(), bytes.last_chunk::<8>()) {
-        return mix(mix(head, u64::from_le_bytes(*start)), u64::from_le_bytes(*end));
+    let kind_and_length = kind as u64 | (name.len() as u64) << 8;
+    match (bytes.first_chunk::<8>(), bytes.last_chunk::<8>()) {
+        // The first and the last 8 bytes may overlap, and with the length they determine the text.
+        (Some(start), Some(end)) => {
+            mix(mix(kind_and_length, u64::from_le_bytes(*start)), u64::from_le_bytes(*end))
+        }
+        _ => mix(kind_and_length, pack(bytes)),
     }
-    let word = match (bytes.first_chunk::<4>(), bytes.last_chunk::<4>()) {
+}
+
+/// Packs fewer than 8 bytes into a number. Different bytes of the same length give different numbers.
+#[inline(always)]
+fn pack(bytes: &[u8]) -> u64 {
+    match (bytes.first_chunk::<4>(), bytes.last_chunk::<4>()) {
+        // 4 to 7 bytes: the first 4 and the last 4 cover them all.
         (Some(start), Some(end)) => {
             u64::from(u32::from_le_bytes(*start)) << 32 | u64::from(u32::from_le_bytes(*end))
         }
+        // Up to 3 bytes.
         _ => bytes.iter().fold(0, |word, byte| word << 8 | u64::from(*byte)),
-    };
-    mix(head, word)
+    }
 }
 
 /// Recognises a hash set of any library, and the iterator of the standard one.
 fn is_hash_set(type_name: &str) -> bool {
-    let outer = type_name.split('<').next().unwrap_or_default();
-    !outer.contains('[') && (outer.ends_with("HashSet") || outer.contains("::hash::set::"))
+    let before_generics = type_name.split('<').next().unwrap_or_default();
+    // `[HashSet<T>]` is a slice of sets, and not a set itself.
+    if before_generics.contains('[') {
+        return false;
+    }
+    before_generics.ends_with("HashSet") || before_generics.contains("::hash::set::")
 }
 
 /// One pass over a value.
@@ -205,8 +218,10 @@ impl Walk {
             return Err(Refusal::TooDeep);
         }
         let is_ordered = match kind {
+            Kind::Map => false,
+            // To serde, a hash set is a sequence too.
             Kind::Sequence => self.keeps_order && !is_hash_set(self.type_name),
-            kind => kind != Kind::Map,
+            _ => true,
         };
         Ok(Parts { walk: self, hash: named(kind, name), is_ordered, key: 0 })
     }
@@ -461,6 +476,7 @@ impl ser::SerializeMap for Parts<'_> {
     type Error = Refusal;
 
     fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<(), Refusal> {
+        // Only hashing a key shows its type: the walk sets `was_number` when it meets a number or a `bool`.
         self.walk.was_number = false;
         self.key = self.walk.part(None, key)?;
         let is_number = self.walk.was_number;
