@@ -48,39 +48,18 @@ pub(crate) struct Signals {
 impl Signals {
     /// Starts the thread. After a request to stop, a second signal ends the process at once. `limit` is how
     /// long a stopping server waits for its requests and stages.
-    pub(crate) fn listen(limit: Duration, HangUps(mut hang_up): HangUps) -> io::Result<Self> {
+    pub(crate) fn listen(limit: Duration, hang_ups: HangUps) -> io::Result<Self> {
         let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
-        let context = runtime.enter();
-        let mut interrupt = signal(SignalKind::interrupt())?;
-        let mut terminate = signal(SignalKind::terminate())?;
-        drop(context);
+        let listener = Listener::new(&runtime, hang_ups)?;
         let (sender, requests) = mpsc::channel();
         // Nothing is ever sent: dropping `Signals` drops `_alive`, which ends the thread.
         let (_alive, dropped) = oneshot::channel();
-        let watch = async move {
-            loop {
-                tokio::select! {
-                    _ = interrupt.recv() => break,
-                    _ = terminate.recv() => break,
-                    _ = hang_up.recv() => {
-                        let _ = sender.send(Request::Reload);
-                    }
-                }
-            }
-            let _ = sender.send(Request::Stop);
-            let timeout = limit.saturating_add(CLOSE_TIMEOUT);
-            tokio::select! {
-                _ = interrupt.recv() => process::exit(130),
-                _ = terminate.recv() => process::exit(130),
-                () = tokio::time::sleep(timeout) => give_up(timeout),
-            }
-        };
         thread::Builder::new().name("signals".to_owned()).spawn(move || {
             runtime.block_on(async {
                 tokio::select! {
                     biased;
                     _ = dropped => {}
-                    () = watch => {}
+                    () = listener.run(sender, limit) => {}
                 }
             });
         })?;
@@ -89,6 +68,47 @@ impl Signals {
 
     pub(crate) fn wait(&self) -> Request {
         self.requests.recv().unwrap_or(Request::Stop)
+    }
+}
+
+/// The signals that the thread listens for.
+struct Listener {
+    interrupt: Signal,
+    terminate: Signal,
+    hang_up: Signal,
+}
+
+impl Listener {
+    /// Starts to catch SIGINT and SIGTERM, in addition to SIGHUP.
+    fn new(runtime: &runtime::Runtime, HangUps(hang_up): HangUps) -> io::Result<Self> {
+        let _context = runtime.enter();
+        let interrupt = signal(SignalKind::interrupt())?;
+        let terminate = signal(SignalKind::terminate())?;
+        Ok(Self { interrupt, terminate, hang_up })
+    }
+
+    /// Turns signals into requests, up to the request to stop. After that, it ends the process at the next
+    /// SIGINT or SIGTERM, or once the server has had `limit` and the time to close its files.
+    async fn run(mut self, requests: mpsc::Sender<Request>, limit: Duration) {
+        while self.next_request().await == Request::Reload {
+            let _ = requests.send(Request::Reload);
+        }
+        let _ = requests.send(Request::Stop);
+        let timeout = limit.saturating_add(CLOSE_TIMEOUT);
+        tokio::select! {
+            _ = self.interrupt.recv() => process::exit(130),
+            _ = self.terminate.recv() => process::exit(130),
+            () = tokio::time::sleep(timeout) => give_up(timeout),
+        }
+    }
+
+    /// Waits for a signal, and returns what it asks for.
+    async fn next_request(&mut self) -> Request {
+        tokio::select! {
+            _ = self.interrupt.recv() => Request::Stop,
+            _ = self.terminate.recv() => Request::Stop,
+            _ = self.hang_up.recv() => Request::Reload,
+        }
     }
 }
 

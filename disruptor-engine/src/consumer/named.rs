@@ -41,13 +41,17 @@ impl Consumer {
             named.move_to(self.next);
             self.core.has_moved(named, self.next);
         }
-        if self.next % EVENTS_PER_CLOCK_READ == 0
-            && !self.is_by_hand
-            && self.stored.elapsed() >= self.core.options.position_interval
-        {
+        if self.is_store_due() {
             self.store()?;
         }
         Ok(())
+    }
+
+    /// Whether it is time to store the position again. That is never the case if the user confirms manually.
+    #[inline]
+    fn is_store_due(&self) -> bool {
+        let may_read_clock = self.next % EVENTS_PER_CLOCK_READ == 0;
+        !self.is_by_hand && may_read_clock && self.stored.elapsed() >= self.core.options.position_interval
     }
 
     /// Stores the position now. The consumer also stores it once per

@@ -4,12 +4,13 @@
 //! removed events is rolled back before the journal is truncated: a consumer that is behind its events only
 //! gets some of them again, whereas one that is ahead would skip the events that take their place.
 
+use std::ops::Range;
 use std::path::Path;
 
 use disruptor_journal::tools::Truncation;
 use disruptor_runtime::Sequence;
 
-use crate::registry::Consumers;
+use crate::registry::{Consumers, Named};
 use crate::stream::timer::Timers;
 use crate::stream::{append_event, open_journal};
 use crate::{ConsumeError, Error, Options, files, history};
@@ -27,18 +28,26 @@ pub fn cut(directory: &Path, options: &Options, to: Sequence) -> Result<(), Cons
     let consumers =
         Consumers::open(&directory, options.order.as_deref(), options.memory.clone(), Default::default())?;
     for named in consumers.all() {
-        // A note that is ahead is moved aside, because the leader has its own. A group is changed only if it
-        // is ahead: the leader seals it, and the leader's changes apply only to the leader's exact state.
-        let is_in_group = named.is_group() || named.is_changes();
-        if !is_in_group {
-            named.cut(first..to)?;
-        } else if history::is_ahead(&consumers, &named, to) {
-            history::roll_back(&consumers, &named, first..to)?;
-        }
+        cut_consumer(&consumers, &named, first..to)?;
     }
     Timers::open(&directory)?.cut(to)?;
     files::point("cut.positions");
     cut_journal(&directory, options, to)
+}
+
+/// Rolls a consumer, a note or a group back to the `remaining` events.
+fn cut_consumer(consumers: &Consumers, named: &Named, remaining: Range<Sequence>) -> Result<(), Error> {
+    let is_part_of_group = named.is_group() || named.is_changes();
+    if !is_part_of_group {
+        // If this is a note that includes removed events, it is moved aside. The leader has its own.
+        return named.cut(remaining);
+    }
+    if history::is_ahead(consumers, named, remaining.end) {
+        return history::roll_back(consumers, named, remaining);
+    }
+    // Leave any other group as it is, because the leader's changes apply only to the leader's exact state.
+    // The leader itself limits the group's earlier leases to the remaining events.
+    Ok(())
 }
 
 /// Removes the events starting at `to` from the journal of the stream in this directory.
@@ -47,23 +56,32 @@ fn cut_journal(directory: &Path, options: &Options, to: Sequence) -> Result<(), 
     let plan = Truncation::plan(&path, Some(to))?;
     // The journal can be truncated only at a batch boundary. If `to` lies inside a batch, copy that batch's
     // events before `to`, and append them again after the truncation.
-    let mut kept = Vec::new();
-    if plan.end() < to {
-        let mut replay = disruptor_journal::Reader::open(&path)?.replay(plan.end())?;
-        while replay.next_sequence() < to
-            && let Some(event) = replay.next_event()?
-        {
-            kept.push(event.bytes.to_vec());
-        }
-    }
+    let kept = if plan.end() < to { read_events(&path, plan.end()..to)? } else { Vec::new() };
     plan.apply()?;
     files::point("cut.journal");
+    append_together(directory, options, &kept)
+}
+
+/// Returns copies of the stored events in this range.
+fn read_events(journal: &Path, range: Range<Sequence>) -> Result<Vec<Vec<u8>>, ConsumeError> {
+    let mut events = Vec::new();
+    let mut replay = disruptor_journal::Reader::open(journal)?.replay(range.start)?;
+    while replay.next_sequence() < range.end
+        && let Some(event) = replay.next_event()?
+    {
+        events.push(event.bytes.to_vec());
+    }
+    Ok(events)
+}
+
+/// Appends stored events to the journal of the stream in this directory, so that a crash keeps all of them or
+/// none. They need that because they may include a conditional append.
+fn append_together(directory: &Path, options: &Options, events: &[Vec<u8>]) -> Result<(), ConsumeError> {
     let mut journal = open_journal(options, directory)?;
-    for (index, event) in kept.iter().enumerate() {
-        let is_last = index + 1 == kept.len();
-        // The events share a frame again, because they may include a conditional append.
-        let is_joined = !is_last;
-        append_event(&mut journal, event, is_joined, is_last)?;
+    for (index, event) in events.iter().enumerate() {
+        let is_last = index + 1 == events.len();
+        let is_joined_to_next = !is_last;
+        append_event(&mut journal, event, is_joined_to_next, is_last)?;
     }
     journal.close()?;
     Ok(())

@@ -86,11 +86,44 @@ pub(super) struct LastOfKey {
     pub(super) first_retained: Sequence,
 }
 
+/// A search for the last events of a key, which goes from the newest event to the oldest.
+struct KeySearch<'a> {
+    key: &'a str,
+    /// The search goes on below this sequence.
+    end: Sequence,
+    /// How many more events with the key are wanted.
+    wanted: u64,
+    /// The oldest event with the key so far.
+    oldest: Option<Sequence>,
+}
+
+impl KeySearch<'_> {
+    /// Moves the search past this stored event, and counts the event if it has the key.
+    fn pass(&mut self, sequence: Sequence, event: &[u8]) {
+        self.end = sequence;
+        if Event::key_of(event) == Some(self.key.as_bytes()) {
+            self.oldest = Some(sequence);
+            self.wanted -= 1;
+        }
+    }
+}
+
 /// The progress of an index towards a sequence.
 enum Progress {
     Behind,
     Complete,
+    /// Retention has removed events that the index was about to read.
+    Overtaken,
     /// The index can't be written.
+    Failed,
+}
+
+/// The result of one attempt at a lookup.
+enum Attempt<T> {
+    Done(Lookup<T>),
+    /// More events must be indexed first.
+    Unfinished,
+    /// The index can't be written or read.
     Failed,
 }
 
@@ -111,24 +144,35 @@ impl StreamCore {
         let readable = || self.signal.committed().min(self.written());
         let mut target = readable();
         loop {
-            let started = Instant::now();
-            let next_at_start = self.next_sequence();
-            let progress = self.extend_index(&mut lock(&self.indexer.index), &self.tail(), target);
-            let has_new_events = self.next_sequence() != next_at_start;
-            if has_new_events {
-                thread::park_timeout((started.elapsed() * PAUSE_FACTOR).min(MAX_PAUSE));
-            }
-            match progress {
-                Ok(Progress::Behind) => {}
-                // A few new events are left to the next start, so that the thread doesn't run forever.
-                Ok(Progress::Complete) if readable() - target > MAX_HITS as Sequence => target = readable(),
+            match self.extend_index_and_pause(target) {
+                Ok(Progress::Behind | Progress::Overtaken) => {}
+                Ok(Progress::Complete) => {
+                    // A few new events are left to the next start, so that the thread doesn't run forever.
+                    let new_events = readable() - target;
+                    if new_events <= MAX_HITS as Sequence {
+                        break;
+                    }
+                    target = readable();
+                }
                 // The next lookup reports an error of the journal.
-                _ => break,
+                Ok(Progress::Failed) | Err(_) => break,
             }
         }
         if self.is_idle() {
             self.unload_index(&mut lock(&self.indexer.index));
         }
+    }
+
+    /// Calls `extend_index`. If events were published meanwhile, it then pauses for the publishers' sake.
+    fn extend_index_and_pause(&self, target: Sequence) -> Result<Progress, Error> {
+        let started = Instant::now();
+        let next_at_start = self.next_sequence();
+        let progress = self.extend_index(&mut lock(&self.indexer.index), &self.tail(), target);
+        let has_new_events = self.next_sequence() != next_at_start;
+        if has_new_events {
+            thread::park_timeout((started.elapsed() * PAUSE_FACTOR).min(MAX_PAUSE));
+        }
+        progress
     }
 
     /// Waits for the background thread of a closed stream.
@@ -188,8 +232,8 @@ impl StreamCore {
         Ok(slot.insert(index).as_mut())
     }
 
-    /// Loads the index if necessary, and indexes some of the events below `target`. This empties `slot` if
-    /// the result is `Failed`, or if retention has overtaken the index.
+    /// Indexes some more of the events below `target`. If the result is `Overtaken` or `Failed`, this empties
+    /// `slot`, so that the next call loads the index again.
     fn extend_index(
         &self,
         slot: &mut Option<Box<Index>>,
@@ -201,31 +245,39 @@ impl StreamCore {
             *slot = None;
             return Ok(Progress::Failed);
         }
-        let extended = self.consumers.fence.guard(|| {
-            let index = self.load_index(slot, tail)?;
-            if index.end() < target && index.extend(tail, target)?.is_err() {
-                return Ok(Progress::Failed);
-            }
-            Ok(if index.end() < target { Progress::Behind } else { Progress::Complete })
-        });
-        match extended {
-            // Retention has overtaken the index.
-            Err(Error::Journal(Gone { .. })) => {
-                *slot = None;
-                Ok(Progress::Behind)
-            }
-            // The cause may be a damaged run, which the next load replaces.
-            Ok(Progress::Failed) | Err(Error::Fenced) => {
-                *slot = None;
-                Ok(Progress::Failed)
-            }
-            extended => extended,
+        let extended = self.consumers.fence.guard(|| self.load_and_extend_index(slot, tail, target));
+        let progress = match extended {
+            Ok(progress) => progress,
+            Err(Error::Journal(Gone { .. })) => Progress::Overtaken,
+            Err(Error::Fenced) => Progress::Failed,
+            Err(error) => return Err(error),
+        };
+        // The cause of a failure may be a damaged file of the index, which the next load replaces.
+        if matches!(progress, Progress::Overtaken | Progress::Failed) {
+            *slot = None;
         }
+        Ok(progress)
     }
 
-    /// Indexes the events below `target`, and then calls `find`. With `is_final`, `find` is also called while
-    /// the index is behind, and a result that satisfies `is_final` ends the lookup. If the index keeps
-    /// failing, the result covers no events, so that the caller scans the journal.
+    /// Loads the index if necessary, and indexes some of the events below `target`.
+    fn load_and_extend_index(
+        &self,
+        slot: &mut Option<Box<Index>>,
+        tail: &Tail,
+        target: Sequence,
+    ) -> Result<Progress, Error> {
+        let index = self.load_index(slot, tail)?;
+        if index.end() < target {
+            let is_written = index.extend(tail, target)?.is_ok();
+            if !is_written {
+                return Ok(Progress::Failed);
+            }
+        }
+        Ok(if index.end() < target { Progress::Behind } else { Progress::Complete })
+    }
+
+    /// Indexes the events below `target`, and returns what `find` finds in the index. With `is_final`, a
+    /// result that satisfies it is returned even before all of these events are indexed.
     fn look_up<T: Default>(
         &self,
         target: Sequence,
@@ -235,36 +287,48 @@ impl StreamCore {
         let target = self.write_through(target);
         let mut failures = 0;
         while failures < MAX_REBUILDS {
-            let tail = self.tail();
-            let mut slot = lock(&self.indexer.index);
-            let is_behind = matches!(self.extend_index(&mut slot, &tail, target)?, Progress::Behind);
-            // `extend_index` has dropped the index. That is no failure if retention has only overtaken it.
-            let Some(index) = slot.as_ref() else {
-                if !is_behind {
-                    failures += 1;
-                }
-                continue;
-            };
-            if is_behind && is_final.is_none() {
-                continue;
+            match self.attempt_lookup(target, find, is_final)? {
+                Attempt::Done(lookup) => return Ok(lookup),
+                Attempt::Unfinished => {}
+                Attempt::Failed => failures += 1,
             }
-            let Ok(found) = find(index) else {
-                *slot = None;
-                failures += 1;
-                continue;
-            };
-            let may_still_change = is_behind && !is_final.is_some_and(|is_final| is_final(&found));
-            if may_still_change {
-                continue;
-            }
-            let indexed = index.first()..index.end().min(target).max(index.first());
-            if self.is_idle() {
-                self.unload_index(&mut slot);
-            }
-            return Ok(Lookup { found, indexed });
         }
+        // The index keeps failing. The result covers no events, so that the caller scans the journal.
         let first = self.tail().first_sequence()?;
         Ok(Lookup { found: T::default(), indexed: first..first })
+    }
+
+    /// Makes one attempt for `look_up`: extends the index once, and searches it if that can end the lookup.
+    fn attempt_lookup<T>(
+        &self,
+        target: Sequence,
+        find: &dyn Fn(&Index) -> io::Result<T>,
+        is_final: Option<fn(&T) -> bool>,
+    ) -> Result<Attempt<T>, Error> {
+        let tail = self.tail();
+        let mut slot = lock(&self.indexer.index);
+        let is_complete = match self.extend_index(&mut slot, &tail, target)? {
+            Progress::Complete => true,
+            // The events that are indexed so far may already give a final result.
+            Progress::Behind if is_final.is_some() => false,
+            Progress::Behind | Progress::Overtaken => return Ok(Attempt::Unfinished),
+            Progress::Failed => return Ok(Attempt::Failed),
+        };
+        let Some(index) = slot.as_ref() else { return Ok(Attempt::Failed) };
+        let Ok(found) = find(index) else {
+            *slot = None;
+            return Ok(Attempt::Failed);
+        };
+        let is_done = is_complete || is_final.is_some_and(|is_final| is_final(&found));
+        if !is_done {
+            return Ok(Attempt::Unfinished);
+        }
+        let first = index.first();
+        let end = index.end().min(target).max(first);
+        if self.is_idle() {
+            self.unload_index(&mut slot);
+        }
+        Ok(Attempt::Done(Lookup { found, indexed: first..end }))
     }
 
     /// Returns up to `MAX_HITS` of the first events in this range whose key has the same hash as `key`. The
@@ -290,84 +354,78 @@ impl StreamCore {
         }
     }
 
-    /// Searches backwards from `end`, until it has found `left` events with this key or there are no more.
-    /// The result has the oldest of the events found. The search begins with the `missing` events, which only
-    /// a write-ahead log has because the journal can't be written.
-    fn try_find_last(&self, key: &str, end: Sequence, mut left: u64) -> Result<LastOfKey, ConsumeError> {
-        let missing = self.missing_after_write_through(end);
+    /// Searches backwards from `end`, until it has found `count` events with this key or there are no more.
+    /// The result has the oldest of the events found.
+    fn try_find_last(&self, key: &str, end: Sequence, count: u64) -> Result<LastOfKey, ConsumeError> {
+        // While the journal can't be written, only a write-ahead log has the newest events.
+        let unwritten = self.missing_after_write_through(end);
         let tail = self.tail();
-        let mut oldest = None;
-        for sequence in missing.sequences.clone().rev() {
-            if Event::key_of(missing.get(sequence)) == Some(key.as_bytes()) {
-                oldest = Some(sequence);
-                left -= 1;
-                if left == 0 {
-                    return Ok(LastOfKey { sequence: oldest, first_retained: tail.first_sequence()? });
-                }
+        let mut search = KeySearch { key, end, wanted: count, oldest: None };
+        for sequence in unwritten.sequences.clone().rev() {
+            search.pass(sequence, unwritten.get(sequence));
+            if search.wanted == 0 {
+                return Ok(LastOfKey { sequence: search.oldest, first_retained: tail.first_sequence()? });
             }
         }
-        let in_journal = self.find_last_in_journal(&tail, key, missing.sequences.start, left)?;
-        Ok(LastOfKey { sequence: in_journal.sequence.or(oldest), ..in_journal })
+        self.find_last_in_journal(&tail, search)
     }
 
-    /// Like `try_find_last`, if the journal has all events below `end`.
+    /// Finishes a search in the journal, which must have all events below `search.end`.
     fn find_last_in_journal(
         &self,
         tail: &Tail,
-        key: &str,
-        mut end: Sequence,
-        mut left: u64,
+        mut search: KeySearch<'_>,
     ) -> Result<LastOfKey, ConsumeError> {
-        let mut oldest = None;
         let mut reader = HitReader::default();
         loop {
-            let max_hits = left.min(MAX_HITS as u64) as usize;
+            let KeySearch { key, end, wanted, oldest } = search;
+            let max_hits = wanted.min(MAX_HITS as u64) as usize;
             let find = |index: &Index| index.find_key(key, 0..end, Direction::NewestFirst, max_hits);
             let Lookup { found: hits, indexed } = self.look_up(end, &find, None)?;
-            let lacks_events = indexed.end < end;
-            if lacks_events {
-                let found = scan_for_last(tail, key, indexed.start..end, left)?;
-                return Ok(LastOfKey { sequence: found.or(oldest), first_retained: indexed.start });
+            let first_retained = indexed.start;
+            if indexed.end < end {
+                // The index lacks events, so do the rest of the search without it.
+                let scanned = scan_for_last(tail, key, first_retained..end, wanted)?;
+                return Ok(LastOfKey { sequence: scanned.or(oldest), first_retained });
             }
+            // The index has only hashes, so read each hit to see whether it really has the key.
             for hit in &hits {
-                // The index has only hashes, so a hit may have another key.
-                if Event::key_of(reader.read(tail, hit)?) == Some(key.as_bytes()) {
-                    oldest = Some(hit.sequence);
-                    left -= 1;
-                }
-                end = hit.sequence;
+                search.pass(hit.sequence, reader.read(tail, hit)?);
             }
             let has_no_more_hits = hits.len() < max_hits;
-            if left == 0 || has_no_more_hits {
-                return Ok(LastOfKey { sequence: oldest, first_retained: indexed.start });
+            if search.wanted == 0 || has_no_more_hits {
+                return Ok(LastOfKey { sequence: search.oldest, first_retained });
             }
         }
     }
 
-    /// Returns the first event below `end` whose time is at or after `time`, or else `end`. After the
-    /// journal, this searches the `missing` events, which only a write-ahead log has because the journal
-    /// can't be written.
+    /// Returns the first event below `end` whose time is at or after `time`, or else `end`.
     fn find_time(&self, time: u64, end: Sequence) -> Result<Sequence, Error> {
-        let missing = self.missing_after_write_through(end);
-        let written = missing.sequences.start;
-        let found = self.find_time_in_journal(time, written)?;
-        if found < written {
+        // While the journal can't be written, only a write-ahead log has the newest events.
+        let unwritten = self.missing_after_write_through(end);
+        let journal_end = unwritten.sequences.start;
+        let found = self.find_time_in_journal(time, journal_end)?;
+        if found < journal_end {
             return Ok(found);
         }
-        let is_late_enough = |sequence: &Sequence| Event::time_of(missing.get(*sequence)) >= Some(time);
-        Ok((written..end).find(is_late_enough).unwrap_or(end))
+        let found = (journal_end..end).find(|sequence| is_at_or_after(unwritten.get(*sequence), time));
+        Ok(found.unwrap_or(end))
     }
 
     /// Like [`find_time`](Self::find_time), if the journal has all events below `end`.
     fn find_time_in_journal(&self, time: u64, end: Sequence) -> Result<Sequence, Error> {
-        let lookup = self.look_up(end, &|index| index.find_time(time), Some(Option::is_some))?;
-        let mut events = match lookup.found {
+        // The index names the first block of events that has a late enough one. Once it has found a block,
+        // the later events needn't be indexed.
+        let find_block = |index: &Index| index.find_time(time);
+        let Lookup { found: block, indexed } = self.look_up(end, &find_block, Some(Option::is_some))?;
+        let mut events = match block {
             Some(block) => self.tail().follow_near(block.first, block.segment, block.frame)?,
-            None if lookup.indexed.end >= end => return Ok(end),
-            None => self.tail().follow(lookup.indexed.end)?,
+            // No indexed event is late enough, so only the events after them remain, if there are any.
+            None if indexed.end < end => self.tail().follow(indexed.end)?,
+            None => return Ok(end),
         };
         while let Some(event) = events.next_event()?.filter(|event| event.sequence < end) {
-            if Event::time_of(event.bytes) >= Some(time) {
+            if is_at_or_after(event.bytes, time) {
                 return Ok(event.sequence);
             }
         }
@@ -375,36 +433,52 @@ impl StreamCore {
     }
 }
 
-/// Returns the oldest of the last `count` events with this key in a range, without using the index. This
-/// reads the range twice, so that it needs no memory for the sequences.
+/// Whether a stored event has a time at or after `time`.
+fn is_at_or_after(event: &[u8], time: u64) -> bool {
+    Event::time_of(event).is_some_and(|event_time| event_time >= time)
+}
+
+/// Returns the oldest of the last `count` events with this key in a range, without using the index.
 fn scan_for_last(
     tail: &Tail,
     key: &str,
     range: Range<Sequence>,
     count: u64,
 ) -> Result<Option<Sequence>, ConsumeError> {
-    // Counts the key's events up to `max_events`, and also returns the last one that it has counted.
-    let scan = |max_events: u64| {
-        let mut events = tail.follow(range.start)?;
-        let mut found = 0_u64;
-        let mut last = None;
-        while found < max_events
-            && let Some(event) = events.next_event()?.filter(|event| event.sequence < range.end)
-        {
-            if Event::key_of(event.bytes) == Some(key.as_bytes()) {
-                found += 1;
-                last = Some(event.sequence);
-            }
-        }
-        Ok::<_, ConsumeError>((found, last))
-    };
-    let (total, last) = scan(u64::MAX)?;
+    let all = count_key(tail, key, &range, u64::MAX)?;
     if count <= 1 {
-        return Ok(last);
+        return Ok(all.last);
     }
-    let unwanted = total.saturating_sub(count);
-    let (_, oldest) = scan(unwanted + 1)?;
-    Ok(oldest)
+    // Read the range again, up to the first wanted event. That needs no memory for the sequences.
+    let unwanted = all.events.saturating_sub(count);
+    let up_to_first_wanted = count_key(tail, key, &range, unwanted + 1)?;
+    Ok(up_to_first_wanted.last)
+}
+
+/// The events that `count_key` has counted.
+struct Counted {
+    events: u64,
+    last: Option<Sequence>,
+}
+
+/// Counts the events with this key from the start of a range, and stops at `max_events`.
+fn count_key(
+    tail: &Tail,
+    key: &str,
+    range: &Range<Sequence>,
+    max_events: u64,
+) -> Result<Counted, ConsumeError> {
+    let mut events = tail.follow(range.start)?;
+    let mut counted = Counted { events: 0, last: None };
+    while counted.events < max_events
+        && let Some(event) = events.next_event()?.filter(|event| event.sequence < range.end)
+    {
+        if Event::key_of(event.bytes) == Some(key.as_bytes()) {
+            counted.events += 1;
+            counted.last = Some(event.sequence);
+        }
+    }
+    Ok(counted)
 }
 
 impl Stream {

@@ -89,6 +89,24 @@ impl Pending {
     fn has_many_unsaved(&self) -> bool {
         self.committed - self.saved >= SAVE_INTERVAL_EVENTS.max(self.set.len() as Sequence)
     }
+
+    /// Notes that all events below this sequence are committed. Returns true if the file needs saving now,
+    /// and didn't before.
+    fn advance_committed(&mut self, committed: Sequence) -> bool {
+        let needed_saving = self.has_many_unsaved();
+        self.committed = self.committed.max(committed);
+        !needed_saving && self.has_many_unsaved()
+    }
+
+    /// Lets the new timers below this sequence fire. Returns whether there were any.
+    fn activate_below(&mut self, committed: Sequence) -> bool {
+        let activated: Vec<_> = self.new.extract_if(.., |timer| timer.sequence < committed).collect();
+        let has_any = !activated.is_empty();
+        for timer in activated {
+            self.set.insert(timer.sequence, timer.due, timer.stored);
+        }
+        has_any
+    }
 }
 
 impl Timers {
@@ -161,11 +179,15 @@ impl Timers {
         lock(&self.pending).saved
     }
 
-    /// Returns the first sequence that retention must keep because of timers. The timer file doesn't cover
-    /// the events from there on, and they may set a timer or show that a timer has fired.
+    /// Returns the first sequence that retention must keep because of timers, or `Sequence::MAX` if there are
+    /// no timers, neither in memory nor in the file.
     pub(crate) fn needed(&self) -> Sequence {
         let pending = lock(&self.pending);
-        if pending.file_has_timers || !pending.set.is_empty() { pending.saved } else { Sequence::MAX }
+        if pending.set.is_empty() && !pending.file_has_timers {
+            return Sequence::MAX;
+        }
+        // The file doesn't cover the events from here on, which may set a timer or show that one has fired.
+        pending.saved
     }
 
     /// Adds the timer that a stored event sets, or removes the timer that published the event. This is called
@@ -175,10 +197,7 @@ impl Timers {
         let mut pending = lock(&self.pending);
         if let Some(due) = event.due() {
             pending.set.insert(event.sequence, due, stored.into());
-        } else if let Some(id) = event.id()
-            && event.idempotency_key().is_none()
-            && let Some(fired) = fired_timer(id)
-        {
+        } else if let Some(fired) = fired_timer(event) {
             pending.set.remove(fired);
         }
     }
@@ -193,11 +212,12 @@ impl Timers {
 
     /// Forgets the timers set by events from this sequence on, because those events were truncated.
     pub(crate) fn cut(&self, to: Sequence) -> Result<(), Error> {
-        {
-            let mut pending = lock(&self.pending);
-            pending.set.remove_from(to);
-            pending.committed = pending.saved.min(to);
-        }
+        let mut pending = lock(&self.pending);
+        pending.set.remove_from(to);
+        // The new file will claim to cover the events below `committed`. It must claim no truncated event,
+        // and no more than the old file did.
+        pending.committed = pending.saved.min(to);
+        drop(pending);
         self.save()
     }
 
@@ -228,15 +248,10 @@ impl Timers {
     /// thread if there are such timers, or if the file now needs saving.
     pub(crate) fn commit(&self, committed: Sequence) {
         let mut pending = lock(&self.pending);
-        let had_many_unsaved = pending.has_many_unsaved();
-        pending.committed = pending.committed.max(committed);
-        let new: Vec<_> = pending.new.extract_if(.., |timer| timer.sequence < committed).collect();
-        let has_new_work = !new.is_empty() || pending.has_many_unsaved() != had_many_unsaved;
-        for timer in new {
-            pending.set.insert(timer.sequence, timer.due, timer.stored);
-        }
+        let now_needs_saving = pending.advance_committed(committed);
+        let has_new_timers = pending.activate_below(committed);
         drop(pending);
-        if has_new_work {
+        if has_new_timers || now_needs_saving {
             self.wake();
         }
     }
@@ -271,9 +286,11 @@ impl Timers {
     pub(crate) fn save_if_useful(&self) {
         let needed = self.needed();
         let pending = lock(&self.pending);
-        let is_useful = needed < pending.committed || pending.has_many_unsaved();
+        // After a save, the file covers all committed events, so the timers no longer need any of them.
+        let helps_retention = needed < pending.committed;
+        let helps_opening = pending.has_many_unsaved();
         drop(pending);
-        if is_useful {
+        if helps_retention || helps_opening {
             // If saving fails, the next open just has to scan more events.
             let _ = self.save();
         }
@@ -315,8 +332,13 @@ impl Timers {
     }
 }
 
-/// Returns the sequence of the timer that published the event with this id.
-fn fired_timer(id: &str) -> Option<Sequence> {
+/// Returns the sequence of the timer that published this event, if a timer did.
+fn fired_timer(event: &Event<'_>) -> Option<Sequence> {
+    let id = event.id()?;
+    // An idempotency key is stored as the id too, and may look like a timer's.
+    if event.idempotency_key().is_some() {
+        return None;
+    }
     id.strip_prefix("timer/")?.parse().ok()
 }
 
@@ -347,37 +369,49 @@ impl Work {
     }
 }
 
-/// Publishes timers when they are due, and keeps their file up to date. Exits after a last save when the
-/// stream is closed, or without one when a newer `generation` replaces this thread.
+/// Runs the timer thread, which publishes timers when they are due, and keeps their file up to date. It exits
+/// when the stream is closed, or when it is retired, which means that `generation` is no longer current.
 pub(crate) fn run(core: &Arc<StreamCore>, generation: u64) {
     let is_retired = || core.timers.generation() != generation;
+    let must_exit = || core.is_closed() || is_retired();
     let mut publisher = Publisher::for_timers(Arc::clone(core));
     let mut saved_at = Instant::now();
-    while !core.is_closed() && !is_retired() {
+    while !must_exit() {
         core.update_retention();
         let work = Work::of(core);
-        let left = work.time_left(saved_at);
-        let is_due = left == Some(Duration::ZERO);
+        let time_left = work.time_left(saved_at);
+        let is_due = time_left == Some(Duration::ZERO);
         if !is_due {
-            let deadline = left.map(|left| Instant::now() + left.min(MAX_WAIT));
-            let has_changed = || Work::of(core) != work || core.is_closed() || is_retired();
-            wait_until(&core.timers.changed, deadline, has_changed);
+            wait_for_work(core, work, time_left, must_exit);
             continue;
         }
         let _firing = lock(&core.timers.firing);
+        // The thread may have been retired while it waited for the lock.
         if is_retired() {
             return;
         }
         saved_at = Instant::now();
         if !fire_and_save(core, &mut publisher) {
-            let deadline = Some(Instant::now() + RETRY_DELAY);
-            wait_until(&core.timers.changed, deadline, || core.is_closed());
+            wait_before_retry(core);
         }
     }
+    // A retired thread must not write anything.
     if !is_retired() {
         // If saving fails, the next open just has to scan more events.
         let _ = core.timers.save();
     }
+}
+
+/// Sleeps for `time_left`, or without a limit if that is `None`. Wakes early if the thread's work changes
+/// from `work`, or if the thread must exit.
+fn wait_for_work(core: &StreamCore, work: Work, time_left: Option<Duration>, must_exit: impl Fn() -> bool) {
+    let deadline = time_left.map(|left| Instant::now() + left.min(MAX_WAIT));
+    wait_until(&core.timers.changed, deadline, || Work::of(core) != work || must_exit());
+}
+
+/// Sleeps for `RETRY_DELAY`, or until the stream is closed.
+fn wait_before_retry(core: &StreamCore) {
+    wait_until(&core.timers.changed, Some(Instant::now() + RETRY_DELAY), || core.is_closed());
 }
 
 /// Fires the timers that are due, and saves the file if it is outdated. Returns whether both succeeded.
@@ -399,8 +433,23 @@ struct Firing {
 /// of them must be tried again.
 fn fire(core: &StreamCore, publisher: &mut Publisher) -> bool {
     let due = lock(&core.timers.pending).set.due(SystemTime::now());
+    let mut firings = publish_timers(publisher, &due);
+    // Wait for each receipt, because the last one doesn't cover the others: the journal may have been
+    // reopened between two events, and the receipt of a duplicate names an older event.
+    firings.retain(|firing| firing.receipt.wait().is_ok());
+    let mut pending = lock(&core.timers.pending);
+    pending.fired += firings.len();
+    for firing in &firings {
+        pending.set.remove(firing.timer);
+    }
+    firings.len() == due.len()
+}
+
+/// Publishes the events of these timers, without waiting for their commit. Returns the timers for which that
+/// has succeeded.
+fn publish_timers(publisher: &mut Publisher, timers: &[(Sequence, Box<[u8]>)]) -> Vec<Firing> {
     let mut firings = Vec::new();
-    for (sequence, stored) in &due {
+    for (sequence, stored) in timers {
         let event = Event::decode(*sequence, stored).expect("it was decoded before");
         let id = format!("timer/{sequence}");
         match publisher.publish(Message { due: None, time: None, ..event.message() }.id(&id)) {
@@ -410,13 +459,5 @@ fn fire(core: &StreamCore, publisher: &mut Publisher) -> bool {
             Err(_) => break,
         }
     }
-    // The last receipt doesn't cover the others. The journal may have been reopened between two events, and
-    // the receipt of a duplicate names an older event.
-    firings.retain(|firing| firing.receipt.wait().is_ok());
-    let mut pending = lock(&core.timers.pending);
-    pending.fired += firings.len();
-    for firing in &firings {
-        pending.set.remove(firing.timer);
-    }
-    firings.len() == due.len()
+    firings
 }

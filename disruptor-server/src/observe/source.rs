@@ -126,8 +126,10 @@ fn sample_stage(
 
 /// Removes the credentials and the query from a URL.
 fn without_secrets(url: &str) -> String {
-    let url = url.split('?').next().unwrap_or_default();
+    let url = url.split_once('?').map_or(url, |(before, _query)| before);
     let Some((scheme, rest)) = url.split_once("://") else { return url.to_owned() };
-    let authority = rest.split('/').next().unwrap_or_default();
-    format!("{scheme}://{}", &rest[authority.rfind('@').map_or(0, |at| at + 1)..])
+    let path_start = rest.find('/').unwrap_or(rest.len());
+    let (authority, path) = rest.split_at(path_start);
+    let host = authority.rsplit_once('@').map_or(authority, |(_credentials, host)| host);
+    format!("{scheme}://{host}{path}")
 }

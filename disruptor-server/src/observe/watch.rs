@@ -84,47 +84,110 @@ struct Files {
     known_bytes: Option<u64>,
 }
 
+impl Files {
+    /// Returns the source's name and the size of its files. Reads the disk only if the size isn't known.
+    fn measure(self) -> (String, u64) {
+        let bytes = self.known_bytes.unwrap_or_else(|| disk::used_bytes(&self.directory));
+        (self.source, bytes)
+    }
+}
+
+/// Returns the size that a source had in the `previous` measurement, if it has been idle ever since.
+fn unchanged_bytes(previous: &DiskUse, source: &str, idle_since: Option<Instant>) -> Option<u64> {
+    let measured_at = previous.began?.last;
+    if idle_since? < measured_at { previous.bytes_by_source.get(source).copied() } else { None }
+}
+
+/// When the periodic jobs are due.
+struct Timetable {
+    /// When the history got its last point.
+    recorded_at: Instant,
+    /// When the history was last saved.
+    saved_at: Instant,
+    /// When the history gets its next point.
+    next_point: Instant,
+    /// When the alerts are evaluated next.
+    next_alerts: Instant,
+    /// How long a clustered server sleeps at most before it looks for outages again.
+    outage_interval: Duration,
+}
+
+impl Timetable {
+    /// Returns a timetable in which the first point and the alerts are due at once.
+    fn new() -> Self {
+        let now = Instant::now();
+        Self {
+            recorded_at: now,
+            saved_at: now,
+            next_point: now,
+            next_alerts: now,
+            outage_interval: OUTAGE_INTERVAL,
+        }
+    }
+
+    /// Returns how long to sleep until the next job. Only a clustered server wakes to look for outages.
+    fn pause(&self, is_clustered: bool) -> Duration {
+        let until_due = self.next_point.min(self.next_alerts).saturating_duration_since(Instant::now());
+        if is_clustered { until_due.min(self.outage_interval) } else { until_due }
+    }
+}
+
 impl Observer {
-    /// Runs the periodic jobs until the server stops: it records and saves the history, measures the disk and
-    /// the OS limits, and evaluates the alerts. In a cluster, it also looks for outages between evaluations.
+    /// Runs the periodic jobs until the server stops.
     fn watch(&self, stopped: &Receiver<()>) {
-        let start = Instant::now();
-        let mut recorded_at = start;
-        let mut saved_at = start;
-        let mut next_point = start;
-        let mut next_alerts = start;
-        let mut outage_interval = OUTAGE_INTERVAL;
+        let mut timetable = Timetable::new();
         loop {
-            let now = Instant::now();
-            let is_point_due = now >= next_point;
-            if is_point_due {
-                self.record(now - recorded_at);
-                recorded_at = now;
-                next_point = Instant::now() + History::until_next_point(SystemTime::now());
-                self.measure_disk();
-                *lock(&self.limits) = LimitUse::measure();
-                self.share_settled();
-            }
-            if is_point_due || now >= next_alerts {
-                crate::pipelines::adjust_reserve(self.pipelines.directory());
-                let begun = Instant::now();
-                self.evaluate(&AlertOverrides::default());
-                next_alerts = Instant::now() + ALERT_INTERVAL.max(begun.elapsed() * IDLE_RATIO);
-            } else {
-                // Only the side effect is needed: the check starts the grace period of a new problem.
-                self.outages();
-                outage_interval = (now.elapsed() * IDLE_RATIO).clamp(OUTAGE_INTERVAL, 4 * OUTAGE_INTERVAL);
-            }
-            if now - saved_at >= SAVE_INTERVAL {
-                self.save_history();
-                saved_at = now;
-            }
-            let until_due = next_point.min(next_alerts).saturating_duration_since(Instant::now());
-            let pause = if self.cluster.is_some() { until_due.min(outage_interval) } else { until_due };
-            if stopped.recv_timeout(pause) != Err(RecvTimeoutError::Timeout) {
+            self.run_due_jobs(&mut timetable);
+            let pause = timetable.pause(self.cluster.is_some());
+            let must_stop = stopped.recv_timeout(pause) != Err(RecvTimeoutError::Timeout);
+            if must_stop {
                 return;
             }
         }
+    }
+
+    /// Runs the jobs that are due. The alerts are also evaluated after each point of the history.
+    fn run_due_jobs(&self, timetable: &mut Timetable) {
+        let now = Instant::now();
+        if now >= timetable.next_point {
+            self.record_and_measure(now, timetable);
+            self.update_alerts(timetable);
+        } else if now >= timetable.next_alerts {
+            self.update_alerts(timetable);
+        } else {
+            self.look_for_outages(now, timetable);
+        }
+        if now - timetable.saved_at >= SAVE_INTERVAL {
+            self.save_history();
+            timetable.saved_at = now;
+        }
+    }
+
+    /// Adds a point to the history, schedules the next one, and runs the other jobs that have this interval.
+    fn record_and_measure(&self, now: Instant, timetable: &mut Timetable) {
+        self.record(now - timetable.recorded_at);
+        timetable.recorded_at = now;
+        timetable.next_point = Instant::now() + History::until_next_point(SystemTime::now());
+
+        self.measure_disk();
+        *lock(&self.limits) = LimitUse::measure();
+        self.share_settled();
+    }
+
+    /// Adjusts the file that reserves disk space, evaluates the alerts, and schedules the next evaluation.
+    fn update_alerts(&self, timetable: &mut Timetable) {
+        crate::pipelines::adjust_reserve(self.pipelines.directory());
+        let begun = Instant::now();
+        self.evaluate(&AlertOverrides::default());
+        timetable.next_alerts = Instant::now() + ALERT_INTERVAL.max(begun.elapsed() * IDLE_RATIO);
+    }
+
+    /// Starts the grace period of each new outage. The longer that takes, the later it is done again.
+    fn look_for_outages(&self, begun: Instant, timetable: &mut Timetable) {
+        // Looking is what starts the grace periods, so the result isn't needed.
+        self.outages();
+        timetable.outage_interval =
+            (begun.elapsed() * IDLE_RATIO).clamp(OUTAGE_INTERVAL, 4 * OUTAGE_INTERVAL);
     }
 
     /// Adds a point to the history of each source.
@@ -138,36 +201,43 @@ impl Observer {
         lock(&self.history).record(SystemTime::now(), elapsed, &samples);
     }
 
-    /// Measures the free space and the size of each source. A source that has been idle since the last
-    /// measurement keeps its size, except that all sources are measured once in [`IDLE_DISK_INTERVAL`].
+    /// Measures the free space and the size of each source. An idle source usually keeps its previous size.
     fn measure_disk(&self) {
         let now = Instant::now();
-        let before = lock(&self.disk).clone();
-        // This is `None` if all sources must be measured.
-        let recent = before.began.filter(|began| now - began.complete < IDLE_DISK_INTERVAL);
-        // Drop the sources before reading the disk, so that a pipeline that is deleted in the meantime can
-        // close.
+        let previous = self.reusable_disk_use(now);
+        let files = self.files_of_sources(&previous);
+        let complete = match previous.began {
+            Some(began) => began.complete,
+            // No size is reused, so this measurement is a complete one.
+            None => now,
+        };
+        let measured = DiskUse {
+            space: disk::space(self.pipelines.directory()),
+            bytes_by_source: files.into_iter().map(Files::measure).collect(),
+            began: Some(Began { last: now, complete }),
+        };
+        *lock(&self.disk) = measured;
+    }
+
+    /// Returns the previous measurement. Once in `IDLE_DISK_INTERVAL`, it returns an empty one instead, so
+    /// that the idle sources are measured too.
+    fn reusable_disk_use(&self, now: Instant) -> DiskUse {
+        let previous = lock(&self.disk).clone();
+        let is_recent = previous.began.is_some_and(|began| now - began.complete < IDLE_DISK_INTERVAL);
+        if is_recent { previous } else { DiskUse::default() }
+    }
+
+    /// Returns the files of each source that has any. The result doesn't hold the sources, so a pipeline that
+    /// is deleted while the disk is read can close.
+    fn files_of_sources(&self, previous: &DiskUse) -> Vec<Files> {
         let mut files = Vec::new();
         for (name, source) in self.sources() {
-            let known_bytes = match (source.idle_since(), recent) {
-                (Some(idle_since), Some(Began { last, .. })) if idle_since < last => {
-                    before.bytes_by_source.get(&name).copied()
-                }
-                _ => None,
-            };
+            let known_bytes = unchanged_bytes(previous, &name, source.idle_since());
             if let Some(directory) = source.directory() {
                 files.push(Files { source: name, directory, known_bytes });
             }
         }
-        let measure = |Files { source, directory, known_bytes }| {
-            (source, known_bytes.unwrap_or_else(|| disk::used_bytes(&directory)))
-        };
-        let measured = DiskUse {
-            space: disk::space(self.pipelines.directory()),
-            bytes_by_source: files.into_iter().map(measure).collect(),
-            began: Some(Began { last: now, complete: recent.map_or(now, |began| began.complete) }),
-        };
-        *lock(&self.disk) = measured;
+        files
     }
 
     /// Saves the history, so that a restart doesn't lose it.
@@ -179,14 +249,18 @@ impl Observer {
         }
     }
 
-    /// Copies dead letters' settlements from the local file of an earlier version into the stream's notes,
-    /// which are replicated to the standbys. It does that only for the pipelines that this server leads.
+    /// Lets the standbys know which dead letters were resent or dismissed under an earlier version, which
+    /// kept that in a local file. This copies the file into the stream's notes, which are replicated.
     fn share_settled(&self) {
         let Some(cluster) = &self.cluster else { return };
-        let led = cluster.statuses().into_iter().filter(|(_, status)| status.role == Role::Leader);
-        for hosted in led.filter_map(|(name, _)| self.pipelines.get(&name)) {
-            // On failure the file is kept, and the next round retries.
-            let _ = hosted.settled.share_file();
+        for (name, status) in cluster.statuses() {
+            // Only a leader can write notes.
+            if status.role == Role::Leader
+                && let Some(hosted) = self.pipelines.get(&name)
+            {
+                // On failure the file is kept, and the next round retries.
+                let _ = hosted.settled.share_file();
+            }
         }
     }
 }

@@ -45,31 +45,40 @@ impl Host {
 }
 
 impl Target {
-    /// Parses an entry of `allow.targets`: a network, an address or a name, which may begin with `*.`. A
-    /// scheme implies its port, unless the entry has a port or is a network.
+    /// Parses an entry of `allow.targets`: a network or a host, with or without a scheme.
     fn read(text: &str) -> Option<Self> {
-        let rest = text.trim();
-        let (rest, scheme_port) = match rest.split_once("://") {
+        let text = text.trim();
+        let (rest, scheme_port) = match text.split_once("://") {
             Some(("https", rest)) => (rest, Some(443)),
             Some(("http", rest)) => (rest, Some(80)),
             Some(_) => return None,
-            None => (rest, None),
+            None => (text, None),
         };
         let rest = rest.strip_suffix('/').unwrap_or(rest);
-        if let Some((address, bits)) = rest.split_once('/') {
-            let network = IpNet::new(address.parse().ok()?, bits.parse().ok()?).ok()?;
-            return Some(Self { host: Host::Network(network), port: None });
+        match rest.split_once('/') {
+            Some((address, bits)) => Self::read_network(address, bits),
+            None => Self::read_host(rest, scheme_port),
         }
+    }
+
+    /// Parses the two parts of a network such as `10.0.0.0/8`. A network always allows all ports.
+    fn read_network(address: &str, bits: &str) -> Option<Self> {
+        let network = IpNet::new(address.parse().ok()?, bits.parse().ok()?).ok()?;
+        Some(Self { host: Host::Network(network), port: None })
+    }
+
+    /// Parses an address, or a name that may begin with `*.`. Without a port, it gets `default_port`.
+    fn read_host(text: &str, default_port: Option<u16>) -> Option<Self> {
         let single_address = |address: IpAddr| Host::Network(address.into());
-        if let Ok(address) = rest.parse::<IpAddr>() {
-            return Some(Self { host: single_address(address), port: scheme_port });
+        if let Ok(address) = text.parse::<IpAddr>() {
+            return Some(Self { host: single_address(address), port: default_port });
         }
-        if let Ok(address) = rest.parse::<SocketAddr>() {
+        if let Ok(address) = text.parse::<SocketAddr>() {
             return Some(Self { host: single_address(address.ip()), port: Some(address.port()) });
         }
-        let (name, port) = match rest.split_once(':') {
+        let (name, port) = match text.split_once(':') {
             Some((name, port)) => (name, Some(port.parse().ok()?)),
-            None => (rest, scheme_port),
+            None => (text, default_port),
         };
         Some(Self { host: Host::read_name(name)?, port })
     }
@@ -200,18 +209,24 @@ static PRIVATE: LazyLock<Vec<IpNet>> = LazyLock::new(|| {
     networks.split(' ').map(|network| network.parse().expect("a network")).collect()
 });
 
+/// Whether an address is on the public internet.
 fn is_public(address: IpAddr) -> bool {
-    let address = match address.to_canonical() {
-        IpAddr::V6(address) => match address.segments() {
-            // NAT64 and 6to4 addresses embed an IPv4 address, so check that address instead.
-            [0x64, 0xff9b, 0, 0, 0, 0, high, low] | [0x2002, high, low, ..] => {
-                Ipv4Addr::from_bits(u32::from(high) << 16 | u32::from(low)).into()
-            }
-            _ => address.into(),
-        },
-        address @ IpAddr::V4(_) => address,
+    let address = address.to_canonical();
+    let destination = embedded_ipv4(address).map_or(address, IpAddr::V4);
+    !PRIVATE.iter().any(|network| network.contains(&destination))
+}
+
+/// Returns the IPv4 address to which a NAT64 or 6to4 address leads, or `None` for any other address.
+fn embedded_ipv4(address: IpAddr) -> Option<Ipv4Addr> {
+    let IpAddr::V6(address) = address else { return None };
+    let (high, low) = match address.segments() {
+        // NAT64 uses `64:ff9b::/96`.
+        [0x64, 0xff9b, 0, 0, 0, 0, high, low] => (high, low),
+        // 6to4 uses `2002::/16`.
+        [0x2002, high, low, ..] => (high, low),
+        _ => return None,
     };
-    !PRIVATE.iter().any(|network| network.contains(&address))
+    Some(Ipv4Addr::from_bits(u32::from(high) << 16 | u32::from(low)))
 }
 
 #[cfg(test)]

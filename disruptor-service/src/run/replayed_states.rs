@@ -7,7 +7,7 @@
 use std::thread;
 use std::time::Duration;
 
-use disruptor_engine::{Start, Stream};
+use disruptor_engine::{Consumer, Start, Stream};
 use disruptor_journal::Sequence;
 
 use super::shared::{RunHandle, Shared};
@@ -70,6 +70,14 @@ pub(super) struct Target<'a, D: Declaration> {
     pub(super) digest: Digest,
 }
 
+impl<D: Declaration> Target<'_, D> {
+    /// Fails with `Abandoned` if the run is ending.
+    fn ensure_running(&self) -> Result<(), Unreplayed> {
+        let is_ending = self.handle.ports.is_stopping.get() || self.shared.is_stopping();
+        if is_ending { Err(Unreplayed::Abandoned) } else { Ok(()) }
+    }
+}
+
 impl Replayer {
     pub(super) fn add_baseline(&mut self, baseline: Baseline) {
         if self.baselines.len() == KEPT_BASELINES {
@@ -86,50 +94,40 @@ impl Replayer {
     ) -> Result<Vec<FrozenState>, Unreplayed> {
         // Once a replay has crashed the process, the guard refuses further ones. The live stages then clone
         // their states, so that the next crash is traced to a stage.
-        let guard = target.shared.signals.guard("");
-        let replay = || guard.save(|| self.replay(target)).map_err(Unreplayed::Failed)?;
-        thread::scope(|scope| {
-            let thread = thread::Builder::new().name(format!("{}/replay", D::NAME)).stack_size(STACK_BYTES);
-            let thread = thread.spawn_scoped(scope, replay).map_err(Failure::storage)?;
-            thread.join().expect("the guard catches panics")
-        })
+        let no_stage = "";
+        let guard = target.shared.signals.guard(no_stage);
+        let guarded_replay = || match guard.save(|| self.replay(target)) {
+            Ok(replayed) => replayed,
+            // The guard has refused the replay, or has caught its panic.
+            Err(reason) => Err(Unreplayed::Failed(reason)),
+        };
+        run_on_large_stack(format!("{}/replay", D::NAME), guarded_replay)
     }
 
     /// Loads a baseline into fresh stages, applies the entries from there to `target.next`, and returns the
-    /// workers' states. Fails if the results of those entries differ from the live run's, because the states
-    /// may then differ too.
+    /// workers' states.
     fn replay<D: Declaration>(&self, target: &Target<'_, D>) -> Result<Vec<FrozenState>, Unreplayed> {
-        let Target { shared, handle, log, next, .. } = *target;
-        let is_ending = || handle.ports.is_stopping.get() || shared.is_stopping();
-        let (baseline, snapshot) = self.load_baseline(log)?;
-        if is_ending() {
-            return Err(Unreplayed::Abandoned);
-        }
+        let (baseline, snapshot) = self.load_baseline(target.log)?;
+        target.ensure_running()?;
         let mut machine = self.fresh_stages(target, baseline.next, snapshot)?;
 
         let mut digest = baseline.digest;
-        let mut entries = log.consumer(Start::At(baseline.next));
-        while machine.next() < next {
-            if is_ending() {
-                return Err(Unreplayed::Abandoned);
-            }
-            handle.ports.replayed_entries.set(handle.ports.replayed_entries.get() + 1);
-            let missing = || Unreplayed::Failed(format!("the log lacks sequence {}", machine.next()));
-            let event = entries.next_within(Duration::ZERO).map_err(Failure::storage)?.ok_or_else(missing)?;
-            let entry = Entry::decode(&event).ok_or_else(missing)?;
-            let results = machine.apply(Stamp::of(&event), entry)?;
-            digest.add_entry(event.sequence, results.hash());
-            for change in &machine.schedule_changes {
-                digest.add_schedule(event.sequence, change);
-            }
+        let mut entries = target.log.consumer(Start::At(baseline.next));
+        let replayed_entries = &target.handle.ports.replayed_entries;
+        while machine.next() < target.next {
+            target.ensure_running()?;
+            replayed_entries.set(replayed_entries.get() + 1);
+            apply_next_entry(&mut machine, &mut entries, &mut digest)?;
         }
-        assert_eq!(machine.next(), next, "a snapshot follows its own entry");
+        assert_eq!(machine.next(), target.next, "a snapshot follows its own entry");
+
+        // If the results differ from the live run's, the states may differ too.
         if digest != target.digest {
             return Err(Unreplayed::Failed(format!(
                 "the calls from sequence {} to {} have other results the second time, so a handler isn't \
                  deterministic",
                 baseline.next,
-                next - 1
+                target.next - 1
             )));
         }
         Ok(machine.freeze()?)
@@ -149,19 +147,53 @@ impl Replayer {
         Machine::repeating(&recipe, &target.shared.config, snapshot, basis, target.next)
     }
 
-    /// Returns the newest baseline from which a replay can start, with its snapshot, which is `None` at the
-    /// start of the log. A stored snapshot must have the baseline's hash, and the log must still have the
-    /// entries after it.
+    /// Returns the newest baseline from which a replay can start, with its stored snapshot.
     fn load_baseline(&self, log: &Stream) -> Result<(Baseline, Option<Snapshot>), Unreplayed> {
-        let first = log.first_sequence().map_err(Failure::storage)?;
-        for baseline in self.baselines.iter().rev().filter(|baseline| baseline.next >= first) {
-            let Some(hash) = baseline.hash else { return Ok((*baseline, None)) };
+        let first_retained = log.first_sequence().map_err(Failure::storage)?;
+        for &baseline in self.baselines.iter().rev() {
+            // The log must still have the entries after the baseline.
+            if baseline.next < first_retained {
+                continue;
+            }
+            let Some(hash) = baseline.hash else {
+                // This is the start of the log, which needs no snapshot.
+                return Ok((baseline, None));
+            };
             if let Some(snapshot) = find_snapshot(log, baseline.next, hash)? {
-                return Ok((*baseline, Some(snapshot)));
+                return Ok((baseline, Some(snapshot)));
             }
         }
         Err(Unreplayed::Failed("no stored snapshot has states that this server has had".to_owned()))
     }
+}
+
+/// Runs `replay`, which must not panic, on a new thread with a stack of `STACK_BYTES`, and waits for it.
+fn run_on_large_stack<T: Send>(
+    thread_name: String,
+    replay: impl FnOnce() -> Result<T, Unreplayed> + Send,
+) -> Result<T, Unreplayed> {
+    thread::scope(|scope| {
+        let builder = thread::Builder::new().name(thread_name).stack_size(STACK_BYTES);
+        let running = builder.spawn_scoped(scope, replay).map_err(Failure::storage)?;
+        running.join().expect("the guard catches panics")
+    })
+}
+
+/// Reads the next entry of the log, applies it to the stages, and adds its results to `digest`.
+fn apply_next_entry<D: Declaration>(
+    machine: &mut Machine<D>,
+    entries: &mut Consumer,
+    digest: &mut Digest,
+) -> Result<(), Unreplayed> {
+    let missing = || Unreplayed::Failed(format!("the log lacks sequence {}", machine.next()));
+    let event = entries.next_within(Duration::ZERO).map_err(Failure::storage)?.ok_or_else(missing)?;
+    let entry = Entry::decode(&event).ok_or_else(missing)?;
+    let results = machine.apply(Stamp::of(&event), entry)?;
+    digest.add_entry(event.sequence, results.hash());
+    for change in &machine.schedule_changes {
+        digest.add_schedule(event.sequence, change);
+    }
+    Ok(())
 }
 
 /// Returns the stored snapshot that ends at `next` and has this hash, if there is one.

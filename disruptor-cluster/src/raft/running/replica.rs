@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::turns::Turns;
 use crate::raft::decisions::rivals::Rival;
 use crate::raft::formats::message::{Call, Past, Report, Request, Standing, View};
-use crate::raft::formats::types::{Ballot, DiskId, History, Key, Member, Members, ReplicaId, Types};
+use crate::raft::formats::types::{Ballot, DiskId, History, Id, Key, Member, Members, ReplicaId, Types};
 use crate::raft::storage::machine::Machine;
 use crate::raft::storage::salvage::SalvagedEnd;
 use crate::raft::storage::store::Repair;
@@ -99,6 +99,15 @@ pub(crate) struct Replica {
     pub(crate) lease_end: Mutex<Instant>,
 }
 
+/// What a survey learns about a replica's log.
+struct LogSummary {
+    /// The last entry.
+    last: Option<Id>,
+    /// The sequence after the last event, or 0 if there is none.
+    end: Sequence,
+    write_time: Duration,
+}
+
 pub(crate) fn not_leader() -> io::Error {
     io::Error::other("the other server doesn't lead it now")
 }
@@ -148,20 +157,23 @@ impl Replica {
     }
 
     /// Whether the replica must stay out of Raft, because its disk may be a copy that lacks votes or entries.
-    /// A sole voter is exempt, because no other replica relies on it. But peers may have joined since the
-    /// copy was made, so the settings must name no other peer, or an operator must have declared the peers
-    /// lost.
     pub(crate) fn is_in_doubt(&self) -> bool {
-        // The disk has given up its id, and this run is about to end. The replica's id may be its original's.
-        if self.disk != self.endpoint.identity.id() {
+        let has_new_disk_id = self.disk != self.endpoint.identity.id();
+        if has_new_disk_id {
+            // This run is about to end, and the replica's id may really belong to the original disk.
             return true;
         }
-        if !self.endpoint.identity.is_in_doubt() {
-            return false;
-        }
-        let has_no_peers = self.endpoint.settings.peers.len() == 1 || self.endpoint.identity.has_lost_peers();
-        let is_sole_voter = has_no_peers && self.members().is_majority(|id| id == self.id);
-        !is_sole_voter
+        // A sole voter is exempt, because no other replica relies on it.
+        self.endpoint.identity.is_in_doubt() && !self.is_surely_sole_voter()
+    }
+
+    /// Whether this replica is the only voter, and has no peers: the settings name none, or an operator has
+    /// declared them lost.
+    fn is_surely_sole_voter(&self) -> bool {
+        // The stored members alone don't prove it: if the disk is a copy, peers may have joined since.
+        let settings_name_only_this_node = self.endpoint.settings.peers.len() == 1;
+        let has_no_peers = settings_name_only_this_node || self.endpoint.identity.has_lost_peers();
+        has_no_peers && self.members().is_majority(|id| id == self.id)
     }
 
     /// Whether a write of the log, or of the node's stamp, has been running for too long.
@@ -170,15 +182,9 @@ impl Replica {
         writes.into_iter().flatten().any(|since| since.elapsed() >= MAX_WRITE_TIME)
     }
 
-    /// Returns this replica's reply to a survey. Until the replica has joined a history, the reply also
-    /// counts the events that were salvaged from the logs of its former ids, because a recovery can use them.
+    /// Returns what this replica tells another one that asks about its state in a `survey`.
     pub(crate) fn standing(&self) -> Standing {
-        let log = self.machine.log.state();
-        let salvaged = if log.history.is_none() { self.salvaged } else { None };
-        let last = log.last().or(salvaged.map(|it| it.last));
-        let logged = log.events_end().or(salvaged.map(|it| it.next));
-        let write_time = log.write_time().min(MAX_WRITE_TIME);
-        drop(log);
+        let log = self.summarize_log();
         let committed = self.machine.stream.committed();
         let has_applied = self.machine.state().applied.last.is_some();
         // A voter whose removal isn't committed may be the only one that can win.
@@ -191,18 +197,34 @@ impl Replica {
             history: self.history(),
             past: self.past,
             vote: self.vote(),
-            last,
+            last: log.last,
             has_applied,
             committed,
-            end: logged.unwrap_or(0).max(committed),
+            end: log.end.max(committed),
             is_leader: self.leading().is_some(),
             is_following,
             is_voter: was_voter || self.members().is_voter(self.id),
             voters: self.members().voting().count(),
             is_ready,
             is_in_doubt: self.is_in_doubt(),
-            write_time,
+            write_time: log.write_time,
         }
+    }
+
+    /// Returns where the log ends, and how long a write to it takes.
+    fn summarize_log(&self) -> LogSummary {
+        let log = self.machine.log.state();
+        let mut last = log.last();
+        let mut end = log.events_end();
+        // Until the replica has joined a history, a recovery can use the events that were salvaged from the
+        // logs of its former ids. So they count in place of what its own log lacks.
+        if log.history.is_none()
+            && let Some(salvaged) = self.salvaged
+        {
+            last = last.or(Some(salvaged.last));
+            end = end.or(Some(salvaged.next));
+        }
+        LogSummary { last, end: end.unwrap_or(0), write_time: log.write_time().min(MAX_WRITE_TIME) }
     }
 
     pub(crate) fn call(&self, peer: &Peer, call: Call) -> Pending {
@@ -233,23 +255,39 @@ impl Replica {
 
     /// Returns why the group has no leader. `others` are the replicas that respond.
     pub(crate) fn describe_absence(&self, members: &Members, others: &[Standing]) -> String {
-        let own = self.history();
-        if let Some(rival) = others.iter().find(|it| it.is_leader && own.is_some() && it.history != own) {
+        if let Some(rival) = self.leader_of_other_history(others) {
             return format!(
                 "`{}` has another history, because it belongs to another cluster or was resolved at the same time; \
                  check `peers`, and run `disruptor cluster resolve` on the server whose events you want to keep",
                 rival.member.name
             );
         }
-        let is_here = |id| id == self.id || others.iter().any(|it| it.replica == id && !it.is_in_doubt);
-        let missing: Vec<_> =
-            members.voting().filter(|(id, _)| !is_here(*id)).map(|(_, it)| &*it.name).collect();
-        let missing = if missing.is_empty() { "the other servers".to_owned() } else { missing.join(", ") };
+        let missing = self.name_missing_voters(members, others);
         format!(
             "{}; check that {missing} run, can be reached, and have their data and free disk space. If a majority \
              is lost for good, run `disruptor cluster recover`",
             self.endpoint.with_causes("too few replicas respond".to_owned())
         )
+    }
+
+    /// Returns a leader among `others` whose history isn't this replica's. A replica without a history has no
+    /// such rival.
+    fn leader_of_other_history<'a>(&self, others: &'a [Standing]) -> Option<&'a Standing> {
+        let own = self.history()?;
+        others.iter().find(|other| other.is_leader && other.history != Some(own))
+    }
+
+    /// Names the other voters that don't respond or can't vote, for a message. `others` are the replicas that
+    /// respond.
+    fn name_missing_voters(&self, members: &Members, others: &[Standing]) -> String {
+        let mut names: Vec<&str> = Vec::new();
+        for (id, member) in members.voting() {
+            let is_available = id == self.id || others.iter().any(|it| it.replica == id && !it.is_in_doubt);
+            if !is_available {
+                names.push(&member.name);
+            }
+        }
+        if names.is_empty() { "the other servers".to_owned() } else { names.join(", ") }
     }
 
     /// Waits until the vote, the role or the members have changed so that `check` holds.

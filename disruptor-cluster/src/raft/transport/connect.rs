@@ -105,12 +105,16 @@ impl Endpoint {
         tracing::info!(node = self.settings.node, peer = greeting.name, %error, "disconnected");
     }
 
+    /// Returns this node's greeting. It names the addresses that are connected or were heard from lately.
+    /// `is_outdated` tells the peer that its disk is an outdated copy.
     fn greeting(&self, timeout: Duration, is_outdated: bool) -> Greeting {
         let connected = self.peers.connected.borrow();
-        let is_alive = |(address, it): &(&String, &Address)| {
-            connected.contains_key(*address) || it.heard.is_some_and(|at| at.elapsed() < ADDRESS_LIFETIME)
-        };
-        let known = lock(&self.peers.addresses).iter().filter(is_alive).map(|it| it.0.clone()).collect();
+        let mut known = Vec::new();
+        for (address, state) in lock(&self.peers.addresses).iter() {
+            if connected.contains_key(address) || was_heard_lately(state) {
+                known.push(address.clone());
+            }
+        }
         Greeting {
             cluster: self.settings.cluster.clone(),
             name: self.settings.node.clone(),
@@ -129,22 +133,10 @@ impl Endpoint {
         let opening = self.world.dial(address).await?;
         let is_peer_outdated = false;
         let own = self.greeting(silence, is_peer_outdated);
-        let open = async {
-            let mut socket = opening.await?;
-            write_greeting(&mut socket, &own).await?;
-            read_greeting(&mut socket).await.map(|greeting| (socket, greeting))
-        };
-        let silent = |_| io::Error::new(ErrorKind::TimedOut, "it doesn't respond");
-        let (socket, peer) = timeout(OPEN_TIMEOUT, open).await.map_err(silent)??;
+        let (socket, peer) = exchange_greetings(opening, &own).await?;
         self.check(&peer)?;
-        let is_own_disk_outdated = peer.is_outdated;
-        if is_own_disk_outdated {
-            self.identity.renew(own.lineage.disk);
-        }
-        // If the peer's disk is the outdated one, the peer is told so when it dials this node.
-        if !self.identity.admit(&peer.lineage) || self.has_new_id_since(&own) {
-            return Err(io::Error::other("one of the two disks is an outdated copy"));
-        }
+        self.check_disks(&own, &peer)?;
+        // The peer has found nothing wrong with this node's disk.
         self.identity.add_voucher(peer.lineage.disk);
         for address in &peer.known {
             self.add_address(address);
@@ -152,21 +144,38 @@ impl Endpoint {
         Ok((socket, peer))
     }
 
+    /// Fails if the disk of this node, or of the peer that it has dialled, is an outdated copy. If the peer
+    /// reports this node's disk as outdated, that disk takes a new id.
+    fn check_disks(&self, own: &Greeting, peer: &Greeting) -> io::Result<()> {
+        let is_own_disk_outdated = peer.is_outdated;
+        if is_own_disk_outdated {
+            self.identity.renew(own.lineage.disk);
+        }
+        // An outdated peer is told so only when it dials this node.
+        let is_peer_outdated = !self.identity.admit(&peer.lineage);
+        if is_peer_outdated || self.has_new_id_since(own) {
+            return Err(io::Error::other("one of the two disks is an outdated copy"));
+        }
+        Ok(())
+    }
+
     /// Whether this node's disk has taken a new id since the node made this greeting.
     fn has_new_id_since(&self, own: &Greeting) -> bool {
         own.lineage.disk != self.identity.id()
     }
 
-    /// Fails if the peer belongs to another cluster, or has the id of this disk.
+    /// Fails if the peer belongs to another cluster, or has the id of this disk. In the second case, this
+    /// disk may take a new id.
     fn check(&self, peer: &Greeting) -> io::Result<()> {
         if peer.cluster != self.settings.cluster {
             let reason = format!("it belongs to the cluster `{}`", peer.cluster.escape_debug());
             return Err(io::Error::new(ErrorKind::InvalidData, reason));
         }
         if peer.lineage.disk == self.identity.id() {
-            // If this node knows that its directory is the copy, it takes a new id. Otherwise, the other
-            // nodes tell the clone from its original.
-            if peer.name != self.settings.node && self.identity.is_in_doubt() {
+            let is_other_server = peer.name != self.settings.node;
+            let knows_it_is_the_clone = is_other_server && self.identity.is_in_doubt();
+            // If this node doesn't know that, the other nodes tell the clone from its original.
+            if knows_it_is_the_clone {
                 self.identity.renew(peer.lineage.disk);
             }
             return Err(io::Error::other("it is this server, or a clone of it"));
@@ -174,7 +183,8 @@ impl Endpoint {
         Ok(())
     }
 
-    /// Runs a connection until it fails, or this node takes a new id.
+    /// Runs a connection until it fails, or this node takes a new id. `receive` gets the number and the body
+    /// of each message except the pings.
     async fn run_link(
         &self,
         link: &Link,
@@ -182,20 +192,24 @@ impl Endpoint {
         peer: &Greeting,
         mut receive: impl FnMut(u64, Bytes),
     ) -> io::Error {
-        let receive = |number, body: Bytes| match number {
-            PING => {
-                if let Ok(stamp) = postcard::from_bytes(&body) {
-                    self.identity.note(peer.lineage.disk, stamp);
-                }
-            }
+        let write_ping = || self.identity.stamp();
+        let read_message = |number: u64, body: Bytes| match number {
+            PING => self.read_ping(peer, &body),
             _ => receive(number, body),
         };
-        let mut disk = self.identity.disk.subscribe();
-        let silence = peer.timeout.max(self.settings.lease);
+        let mut own_id = self.identity.disk.subscribe();
+        let max_silence = peer.timeout.max(self.settings.lease);
         tokio::select! {
             biased;
-            error = link.run(socket, silence, || self.identity.stamp(), receive) => error,
-            _ = disk.changed() => io::Error::other("this server has a new id"),
+            error = link.run(socket, max_silence, write_ping, read_message) => error,
+            _ = own_id.changed() => io::Error::other("this server has a new id"),
+        }
+    }
+
+    /// Remembers the stamp in a peer's ping. It lets this node recognise an older copy of the peer's disk.
+    fn read_ping(&self, peer: &Greeting, body: &[u8]) {
+        if let Ok(stamp) = postcard::from_bytes(body) {
+            self.identity.note(peer.lineage.disk, stamp);
         }
     }
 
@@ -206,27 +220,30 @@ impl Endpoint {
             return Ok(Arc::clone(link));
         }
         let (socket, greeting) = self.dial(&peer.address, BULK_TIMEOUT).await?;
-        if greeting.lineage.disk != peer.member.disk {
+        let is_same_disk = greeting.lineage.disk == peer.member.disk;
+        if !is_same_disk {
             return Err(lost());
         }
-        let endpoint = Arc::clone(self);
-        let link = Arc::clone(bulk.insert(Arc::default()));
-        let running = Arc::clone(&link);
-        self.spawn(async move {
-            let settle = |number, reply| running.settle(number, reply);
-            // Close the connection once the `Peer` is dropped, and no transfer uses the link any more.
-            let wait_until_unused = async {
-                while Arc::strong_count(&running) > 1 {
-                    tokio::time::sleep(BULK_TIMEOUT).await;
-                }
-            };
-            tokio::select! {
-                biased;
-                _ = endpoint.run_link(&running, socket, &greeting, settle) => {}
-                () = wait_until_unused => {}
-            }
-        });
+        let link = Arc::<Link>::default();
+        *bulk = Some(Arc::clone(&link));
+        self.spawn(Arc::clone(self).run_bulk_link(Arc::clone(&link), socket, greeting));
         Ok(link)
+    }
+
+    /// Runs a connection for bulk data until it fails, or nothing uses it any more.
+    async fn run_bulk_link(self: Arc<Self>, link: Arc<Link>, socket: Socket, peer: Greeting) {
+        let pass_reply = |number, reply| link.settle(number, reply);
+        // The other references belong to the `Peer`, and to the transfers that use the link.
+        let wait_until_unused = async {
+            while Arc::strong_count(&link) > 1 {
+                tokio::time::sleep(BULK_TIMEOUT).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            _ = self.run_link(&link, socket, &peer, pass_reply) => {}
+            () = wait_until_unused => {}
+        }
     }
 
     async fn keep_accepting<R, F>(self: Arc<Self>, respond: R)
@@ -254,26 +271,37 @@ impl Endpoint {
         }
     }
 
-    /// Exchanges greetings on an accepted connection. Even a peer that is refused gets a greeting, from which
-    /// it learns why.
+    /// Exchanges greetings on an accepted connection. Fails if `check` refuses the peer, if the peer's disk
+    /// is an outdated copy, or if this node takes a new id meanwhile.
     async fn greet(self: &Arc<Self>, socket: Opening) -> io::Result<(Socket, Greeting)> {
         let mut socket = socket.await?;
         let peer = read_greeting(&mut socket).await?;
-        let checked = self.check(&peer);
-        let is_peer_outdated = checked.is_ok() && !self.identity.admit(&peer.lineage);
-        let own = self.greeting(peer.timeout.max(self.settings.lease), is_peer_outdated);
+        let max_silence = peer.timeout.max(self.settings.lease);
+        if let Err(refusal) = self.check(&peer) {
+            // Even a peer that is refused gets a greeting, from which it learns why.
+            let is_peer_outdated = false;
+            let own = self.greeting(max_silence, is_peer_outdated);
+            write_greeting(&mut socket, &own).await?;
+            return Err(refusal);
+        }
+        let is_peer_outdated = !self.identity.admit(&peer.lineage);
+        let own = self.greeting(max_silence, is_peer_outdated);
         write_greeting(&mut socket, &own).await?;
-        checked?;
-        self.add_address(&peer.address);
-        self.peers.update(&peer.address, |it| {
+        self.dial_back(&peer.address, is_peer_outdated);
+        if is_peer_outdated || self.has_new_id_since(&own) { Err(lost()) } else { Ok((socket, peer)) }
+    }
+
+    /// Notes that a peer with this address has dialled this node, and keeps a connection to it in turn.
+    fn dial_back(self: &Arc<Self>, address: &str, is_peer_outdated: bool) {
+        self.add_address(address);
+        self.peers.update(address, |it| {
             it.heard = Some(Instant::now());
-            // Dial the peer back at once, unless it is outdated. Two nodes that refuse each other would
-            // otherwise make each other dial without a pause.
+            // Dial at once, unless the peer is outdated. Two nodes that refuse each other would otherwise
+            // make each other dial without a pause.
             if !is_peer_outdated {
                 it.retry.notify_one();
             }
         });
-        if is_peer_outdated || self.has_new_id_since(&own) { Err(lost()) } else { Ok((socket, peer)) }
     }
 
     /// Runs an accepted connection, with a task for each request. The tasks end with the connection.
@@ -283,13 +311,39 @@ impl Endpoint {
     {
         let link = Arc::<Link>::default();
         let caller = Arc::new(peer.member());
-        let mut calls = JoinSet::new();
-        // The runtime has one thread, and starts tasks in order. So appends reach openraft in order.
-        let receive = |number, request| {
-            while calls.try_join_next().is_some() {}
+        let mut tasks = JoinSet::new();
+        let start_task = |number, request| {
+            remove_finished(&mut tasks);
             let incoming = Incoming { caller: Arc::clone(&caller), link: Arc::clone(&link), number, request };
-            calls.spawn(respond(incoming));
+            // The runtime has one thread, and starts tasks in order. So appends reach openraft in order.
+            tasks.spawn(respond(incoming));
         };
-        self.run_link(&link, socket, peer, receive).await;
+        self.run_link(&link, socket, peer, start_task).await;
+    }
+}
+
+/// Whether the node at this address has dialled this one within `ADDRESS_LIFETIME`.
+fn was_heard_lately(address: &Address) -> bool {
+    address.heard.is_some_and(|at| at.elapsed() < ADDRESS_LIFETIME)
+}
+
+/// Finishes opening a dialled connection, sends the `own` greeting, and returns the socket with the peer's
+/// greeting. Fails if that takes longer than `OPEN_TIMEOUT`.
+async fn exchange_greetings(opening: Opening, own: &Greeting) -> io::Result<(Socket, Greeting)> {
+    let exchange = async {
+        let mut socket = opening.await?;
+        write_greeting(&mut socket, own).await?;
+        read_greeting(&mut socket).await.map(|peer| (socket, peer))
+    };
+    match timeout(OPEN_TIMEOUT, exchange).await {
+        Ok(exchanged) => exchanged,
+        Err(_elapsed) => Err(io::Error::new(ErrorKind::TimedOut, "it doesn't respond")),
+    }
+}
+
+/// Removes the tasks that have finished, which the set would otherwise keep.
+fn remove_finished(tasks: &mut JoinSet<()>) {
+    while let Some(result) = tasks.try_join_next() {
+        drop(result);
     }
 }

@@ -75,19 +75,15 @@ impl<M: MessageType> MemoryPublisher<M> {
         }
     }
 
-    /// Publishes `count` messages, which fit into the ring.
+    /// Publishes `count` messages, which fit into the ring, and returns the receipt of the last one. If a
+    /// sample is due, this also records when the first one was published.
     #[inline]
     fn publish_messages(
         &mut self,
         count: usize,
         mut messages: impl Iterator<Item = M>,
     ) -> Result<Option<Receipt>, PublishError> {
-        let time = if (self.until_sample as usize) < count {
-            Some(self.begin_sample())
-        } else {
-            self.until_sample -= count as u32;
-            None
-        };
+        let sample_time = self.count_towards_sample(count);
         let mut claim = self.producer.claim(count).map_err(|error| match error {
             BatchError::Closed(_) => PublishError::Closed,
             BatchError::TooLarge(_) => unreachable!("the batch fits into the ring"),
@@ -96,13 +92,23 @@ impl<M: MessageType> MemoryPublisher<M> {
             // If this panics, nothing is published.
             *slot = messages.next().expect("the iterator has as many messages as its `size_hint` says");
         }
-        if let Some(time) = time
+        if let Some(time) = sample_time
             && !claim.is_empty()
         {
             self.notes.add_sample(claim.sequences().start, time);
         }
         let sequences = claim.publish();
         Ok(if sequences.is_empty() { None } else { Some(Receipt::in_memory(sequences.end - 1)) })
+    }
+
+    /// Counts messages before they are published. Returns the current time if a sample is due among them.
+    #[inline]
+    fn count_towards_sample(&mut self, messages: usize) -> Option<Duration> {
+        if messages > self.until_sample as usize {
+            return Some(self.begin_sample());
+        }
+        self.until_sample -= messages as u32;
+        None
     }
 
     /// Publishes without waiting, and consumes the message only if it is published. `root` is set if the

@@ -35,16 +35,49 @@ const MAX_ATTEMPTS: usize = 20;
 /// How long a starting server may take to reach the list.
 const LIST_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// What has gone wrong while the whole list was reconciled.
+#[derive(Default)]
+struct Setbacks {
+    /// Why this server can't replicate some of the listed pipelines.
+    unfollowed: Vec<Warning>,
+    /// The names for which `settle` has failed.
+    unsettled: BTreeSet<String>,
+    first_error: Option<Refusal>,
+}
+
 impl Cluster {
-    /// Reads the list, and returns the cluster's pipelines by name, each with its definition if this version
-    /// can read it. The second result has warnings that say why pipelines may be missing or outdated. If
-    /// this server has missed a change of the list, it first tries to catch up.
+    /// Returns the cluster's pipelines by name, each with its definition if this version can read it. The
+    /// second result has warnings that say why pipelines may be missing or outdated.
     pub(crate) fn all_pipelines(&self) -> (BTreeMap<String, Option<Definition>>, Vec<String>) {
-        let list = self.wait_for_list();
         let mut warnings = Vec::new();
-        if let Ok(list) = &list
-            && let Err(refusal) = self.catch_up_with(list)
-        {
+        let listed = self.read_and_catch_up(&mut warnings);
+        // Include the replicas that the list lacks, because they are about to restore their entries.
+        let mut listings = self.replica_listings();
+        for (name, slot) in listed {
+            if let Some(listing) = slot.listing() {
+                listings.insert(name, listing.clone());
+            }
+        }
+        warnings.extend(lock(&self.state).findings.unfollowed.iter().map(Warning::to_string));
+        let definitions = listings.into_iter().map(|(name, it)| (name, definition_of(&it).ok())).collect();
+        (definitions, warnings)
+    }
+
+    /// Reads the list, applies the changes that this server has missed, and returns the list's slots, or none
+    /// if it can't be read. A failure adds a warning.
+    fn read_and_catch_up(&self, warnings: &mut Vec<String>) -> BTreeMap<String, Slot> {
+        let list = match self.wait_for_list() {
+            Ok(list) => list,
+            Err(refusal) => {
+                warnings.push(format!(
+                    "the cluster may have further pipelines, because `{}` can't read their list: {}",
+                    self.node(),
+                    describe(&refusal.problems())
+                ));
+                return BTreeMap::new();
+            }
+        };
+        if let Err(refusal) = self.catch_up_with(&list) {
             warnings.push(format!(
                 "pipelines may be missing or have outdated targets, because `{}` can't catch up with their \
                  list: {}",
@@ -52,23 +85,13 @@ impl Cluster {
                 describe(&refusal.problems())
             ));
         }
-        // A replica that the list lacks is about to restore its entry.
-        let own = |(name, it): (&String, &Replica)| (name.clone(), it.record.listing.clone());
-        let mut listings: BTreeMap<_, _> = lock(&self.replicas).iter().map(own).collect();
-        match list {
-            Ok(list) => {
-                let listed = |(name, slot): (String, Slot)| Some((name, slot.listing()?.clone()));
-                listings.extend(list.slots.into_iter().filter_map(listed));
-            }
-            Err(refusal) => warnings.push(format!(
-                "the cluster may have further pipelines, because `{}` can't read their list: {}",
-                self.node(),
-                describe(&refusal.problems())
-            )),
-        }
-        warnings.extend(lock(&self.state).findings.unfollowed.iter().map(Warning::to_string));
-        let definitions = listings.into_iter().map(|(name, it)| (name, definition_of(&it).ok())).collect();
-        (definitions, warnings)
+        list.slots
+    }
+
+    /// Returns the entries that this server has stored with its replicas.
+    fn replica_listings(&self) -> BTreeMap<String, Listing> {
+        let replicas = lock(&self.replicas);
+        replicas.iter().map(|(name, replica)| (name.clone(), replica.record.listing.clone())).collect()
     }
 
     /// Applies the creations, changes and deletions in `list` that this server has missed. Without a replica,
@@ -88,25 +111,29 @@ impl Cluster {
     }
 
     /// Applies any creation, change or deletion of this pipeline that this server has missed, so that a
-    /// request to change the pipeline isn't judged by an outdated replica. A local pipeline needs no list.
-    /// The caller must not hold the change lock.
+    /// request to change the pipeline isn't judged by an outdated replica. The caller must not hold the
+    /// change lock.
     pub(crate) fn catch_up(&self, name: &str, action: &'static str) -> Result<(), Refusal> {
-        let is_known = self.pipelines.get(name).is_some() || self.pipelines.failure(name).is_some();
-        if is_known && !self.has(name) {
+        let exists_here = self.pipelines.get(name).is_some() || self.pipelines.failure(name).is_some();
+        let is_local = exists_here && !self.has(name);
+        if is_local {
+            // A local pipeline needs no list.
             return Ok(());
         }
         self.backend().wait_for_connection(action)?;
         self.ensure_running()?;
         let list = self.read_list(Some(name))?;
-        if !self.is_behind(name, &list) {
-            return Ok(());
-        }
+        if self.is_behind(name, &list) { self.settle_and_wait(name) } else { Ok(()) }
+    }
+
+    /// Calls `settle` under the change lock. If this server then has a replica, waits for it to open.
+    fn settle_and_wait(&self, name: &str) -> Result<(), Refusal> {
         let one_at_a_time = self.pipelines.lock_changes();
         self.settle(name)?;
         drop(one_at_a_time);
         if self.has(name) {
-            // If the replica doesn't open, the request's own look-up reports why.
-            let _ = self.wait_for(name, |_| true);
+            // Any status will do. If the replica doesn't open, the request's own look-up reports why.
+            let _ = self.wait_for(name, |_status| true);
         }
         Ok(())
     }
@@ -134,59 +161,81 @@ impl Cluster {
         list
     }
 
-    /// Reconciles the whole list with this server. An error in one pipeline doesn't hold up the others, and
-    /// the first error is returned. Also records the names that have failed, and those that this server can't
-    /// follow.
+    /// Reconciles the whole list with this server, and records which names have problems. An error in one
+    /// pipeline doesn't hold up the others, and the first error is returned.
     pub(in crate::cluster) fn reconcile(&self) -> Result<(), Refusal> {
         self.save_records();
         let list = self.read_list(None)?;
         let mut names: BTreeSet<_> = lock(&self.replicas).keys().cloned().collect();
         names.extend(list.slots.keys().cloned());
-        let mut result = Ok(());
-        let mut unfollowed = Vec::new();
-        let mut unsettled = BTreeSet::new();
+        let mut setbacks = Setbacks::default();
         for name in names {
-            let slot = list.slots.get(&name).cloned().unwrap_or_default();
-            let step = self.step(&name, &slot, &list);
-            let is_listed = matches!(step, Step::Follow(_));
-            self.fence_local(&name, is_listed);
-            match step {
-                Step::Nothing => {}
-                Step::Follow(listing) if self.follows(&name, &listing, &slot) => {}
-                Step::Follow(_) if self.has_local(&name) => {
-                    unfollowed.push(Warning::LocalNamesake { pipeline: name })
-                }
-                Step::Foreign => unfollowed.push(Warning::Foreign { pipeline: name }),
-                _ => {
-                    let _one_at_a_time = self.pipelines.lock_changes();
-                    if let Err(refusal) = self.settle(&name) {
-                        unsettled.insert(name);
-                        result = result.and(Err(refusal));
-                    }
+            self.reconcile_name(name, &list, &mut setbacks);
+        }
+        lock(&self.state).findings.unfollowed = setbacks.unfollowed;
+        lock(&self.state).unsettled = Some(setbacks.unsettled);
+        let removed = self.remove_unused_logs();
+        match setbacks.first_error {
+            Some(refusal) => Err(refusal),
+            None => removed,
+        }
+    }
+
+    /// Compares one name in `list` with this server, and calls `settle` if there is work to do. Adds what
+    /// goes wrong to `setbacks`.
+    fn reconcile_name(&self, name: String, list: &List, setbacks: &mut Setbacks) {
+        let slot = list.slots.get(&name).cloned().unwrap_or_default();
+        let step = self.step(&name, &slot, list);
+        // A local pipeline with this name takes events only while the cluster doesn't use the name.
+        let is_listed = matches!(step, Step::Follow(_));
+        self.fence_local(&name, is_listed);
+        match step {
+            // The list and this server agree.
+            Step::Nothing => {}
+            Step::Follow(listing) if self.follows(&name, &listing, &slot) => {}
+            // This server can't replicate the listed pipeline.
+            Step::Follow(_) if self.has_local(&name) => {
+                setbacks.unfollowed.push(Warning::LocalNamesake { pipeline: name });
+            }
+            Step::Foreign => setbacks.unfollowed.push(Warning::Foreign { pipeline: name }),
+            // The list or this server must change.
+            _ => {
+                let _one_at_a_time = self.pipelines.lock_changes();
+                if let Err(refusal) = self.settle(&name) {
+                    setbacks.unsettled.insert(name);
+                    setbacks.first_error.get_or_insert(refusal);
                 }
             }
         }
-        lock(&self.state).findings.unfollowed = unfollowed;
-        lock(&self.state).unsettled = Some(unsettled);
-        result.and(self.remove_unused_logs())
     }
 
-    /// Reads the list, or `only` the entry with one name. Tombstones are synchronized with the list first,
-    /// because they override everything else.
+    /// Reads the list, or `only` the entry with one name. Tombstones, which record deletions, override
+    /// everything else, so this also gives this server and the list the tombstones that only the other has.
     fn read_list(&self, only: Option<&str>) -> Result<List, Refusal> {
         // Copy the tombstones before reading the list. Otherwise a tombstone that arrives in between would
         // seem to be missing from the list.
-        let known = lock(&self.tombstones).all.clone();
+        let own = lock(&self.tombstones).all.clone();
         let list = self.backend().list(only)?;
-        lock(&self.tombstones).add(list.tombstones.difference(&known).cloned());
-        if known.is_subset(&list.tombstones) {
-            return Ok(list);
+
+        let only_in_list = list.tombstones.difference(&own);
+        lock(&self.tombstones).add(only_in_list.cloned());
+
+        let list_lacks_tombstones = !own.is_subset(&list.tombstones);
+        if list_lacks_tombstones {
+            self.put_back_tombstones(&own, &list)?;
+            // The list has changed, so read it again.
+            return Ok(self.backend().list(only)?);
         }
-        for (name, id) in known.difference(&list.tombstones) {
+        Ok(list)
+    }
+
+    /// Writes those of this server's `own` tombstones to the list that `list` lacks.
+    fn put_back_tombstones(&self, own: &BTreeSet<(String, u64)>, list: &List) -> Result<(), Refusal> {
+        for (name, id) in own.difference(&list.tombstones) {
             tracing::debug!(pipeline = name, id, "putting back a tombstone that the list has lost");
             self.backend().put_tombstone(name, *id)?;
         }
-        Ok(self.backend().list(only)?)
+        Ok(())
     }
 
     /// Reconciles the list and this server for one pipeline name, and returns the name's slot in the list.
@@ -201,15 +250,9 @@ impl Cluster {
             tracing::debug!(pipeline = name, step = step.name(), "reconciling with the list");
             match step {
                 Step::Nothing => return Ok(slot),
-                Step::Follow(_) if self.has_local(name) => {
-                    let is_listed = true;
-                    self.fence_local(name, is_listed);
-                    return Ok(slot);
-                }
+                Step::Foreign => return Err(Refusal::Conflict(foreign(name))),
                 Step::Follow(listing) => {
-                    let known = self.record(name).unwrap_or_else(|| Record::new(listing.clone()));
-                    let seen_micros = slot.written_micros;
-                    self.follow(name, Record { listing, seen_micros, is_converting: false, ..known })?;
+                    self.follow_entry(name, listing, slot.written_micros)?;
                     return Ok(slot);
                 }
                 Step::Resume(record) => {
@@ -220,7 +263,6 @@ impl Cluster {
                 Step::Restore(listing) => self.restore(name, &listing, &slot)?,
                 Step::Delete(id) => self.erase(name, id)?,
                 Step::MoveAside => self.move_aside(name)?,
-                Step::Foreign => return Err(Refusal::Conflict(foreign(name))),
             }
         }
         let text = format!("the pipeline list didn't store the entry for `{name}`");
@@ -228,6 +270,18 @@ impl Cluster {
             Problem::new(text)
                 .help("check that a majority of the servers that store it are running, and retry"),
         ))
+    }
+
+    /// Replicates a listed pipeline, whose entry was written at `written_micros`. If a local pipeline has the
+    /// name, this only makes that pipeline refuse events.
+    fn follow_entry(&self, name: &str, listing: Listing, written_micros: u64) -> Result<(), Refusal> {
+        if self.has_local(name) {
+            let is_listed = true;
+            self.fence_local(name, is_listed);
+            return Ok(());
+        }
+        let known = self.record(name).unwrap_or_else(|| Record::new(listing.clone()));
+        self.follow(name, Record { listing, seen_micros: written_micros, is_converting: false, ..known })
     }
 
     /// Chooses the next step for a name, without taking it.
@@ -243,16 +297,23 @@ impl Cluster {
             is_deleted: &|id| lock(&self.tombstones).has(name, id),
         };
         let step = facts.step();
-        // A pipeline that is being converted is written to the list only once this server leads it. Otherwise
-        // another server could lead it with an empty history.
-        if matches!(step, Step::Restore(_))
-            && let Some(converting) = own.filter(|it| it.is_converting)
-            && !self.leads(name)
-        {
-            let is_running = self.status(name).is_some();
-            return if is_running { Step::Nothing } else { Step::Resume(converting) };
+        match own {
+            Some(record) if record.is_converting => self.step_while_converting(name, record, step),
+            _ => step,
         }
-        step
+    }
+
+    /// Adapts the `usual` step to a pipeline that is being converted from a local to a replicated one.
+    fn step_while_converting(&self, name: &str, record: Record, usual: Step) -> Step {
+        match usual {
+            // The pipeline is written to the list only once this server leads it. Otherwise another server
+            // could lead it with an empty history. Until then, only make sure that the replica runs.
+            Step::Restore(_) if !self.leads(name) => {
+                let is_running = self.status(name).is_some();
+                if is_running { Step::Nothing } else { Step::Resume(record) }
+            }
+            _ => usual,
+        }
     }
 
     /// Makes the local pipeline with this name refuse events if `is_listed`, which means that the cluster has
@@ -283,15 +344,22 @@ impl Cluster {
         if !is_stored {
             return Ok(());
         }
-        let listed = slot.listing();
-        if listed.is_none_or(|it| (it.id, &it.definition) != (listing.id, &listing.definition)) {
+        let log_restored = || {
             log(format_args!(
                 "pipeline `{name}`: restored its entry in the pipeline list from this server's disk"
             ));
-        }
-        // An entry with another id is replaced only if its pipeline is deleted or has no events.
-        if let Some(replaced) = listed.filter(|listed| listed.id != listing.id) {
-            lock(&self.state).unused_logs.insert((name.to_owned(), replaced.id));
+        };
+        match slot.listing() {
+            None => log_restored(),
+            Some(replaced) if replaced.id != listing.id => {
+                log_restored();
+                // Another pipeline's entry is replaced only if that pipeline is deleted or has no events, so
+                // its log can be removed.
+                lock(&self.state).unused_logs.insert((name.to_owned(), replaced.id));
+            }
+            Some(replaced) if replaced.definition != listing.definition => log_restored(),
+            // Only details have changed, such as `has_events`.
+            Some(_) => {}
         }
         Ok(())
     }

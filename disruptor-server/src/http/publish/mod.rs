@@ -16,15 +16,18 @@ mod several;
 mod store;
 mod stream;
 
+use std::sync::Arc;
+
 use axum::Extension;
-use axum::body::Body;
+use axum::body::{Body, Bytes};
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use disruptor_api::Published;
+use disruptor_decode::{Events, Options};
 
 use super::access::Caller;
-use super::body::{read_all, verify_compression};
+use super::body::{BodyMemory, read_all, verify_compression};
 use super::commits::confirm_end;
 use super::encoding::Encoded;
 use super::extract::{Path, Query};
@@ -33,6 +36,7 @@ use super::last_event::LastEvent;
 use super::ownership::find_writable;
 use super::problem::{ApiError, OtherResponses};
 use super::{OnLogged, Shared};
+use crate::pipelines::Hosted;
 use decode::{Layout, decode};
 use envelope::Envelope;
 use media::Media;
@@ -98,58 +102,106 @@ pub(super) async fn publish_to(
 ) -> Result<Response, ApiError> {
     let mut hosted = find_writable(app, pipeline)?;
     let media = Media::of(headers);
-    let table = query.table().map_err(ApiError::invalid_parameter)?;
+    let csv = query.table().map_err(ApiError::invalid_parameter)?;
     let mut envelope = Envelope::new(query, headers)?.with_cloud_events(headers)?;
-    if table.is_some() && envelope.is_binary_cloud_event() {
-        let failure =
-            ApiError::invalid_parameter("a CloudEvent is one event, so `format=csv` can't split it");
-        return Err(failure.help("remove `format`, or the `ce-` headers"));
+    if csv.is_some() && envelope.is_binary_cloud_event() {
+        return Err(cloud_event_as_csv());
     }
+    // A dry run only asks whether the idempotency key would be accepted.
     let is_dry_run = envelope.has_key() && headers.contains_key(DRY_RUN);
-    let can_stream = media == Media::Lines && table.is_none() && !envelope.needs_whole_body() && !is_dry_run;
-    if can_stream {
-        let lines = async {
-            let body = verify_compression(app, pipeline, caller, headers, body).await?;
-            let encoded = Encoded::of(headers)?;
-            stream::publish_lines(app, hosted, caller, envelope, body, encoded, wants_lines(headers)).await
-        };
+    let needs_whole_body = csv.is_some() || envelope.needs_whole_body() || is_dry_run;
+    if media == Media::Lines && !needs_whole_body {
         // Box this future, so that the futures of all small requests stay small.
-        return Box::pin(lines).await;
+        return Box::pin(publish_while_reading(app, pipeline, hosted, caller, envelope, headers, body)).await;
     }
+
     let (body, mut memory) = read_all(app, pipeline, caller, headers, body).await?;
-    if table.is_none() {
-        envelope.keep_content_type(headers, media, &body)?;
-    }
-    let layout = table.map_or_else(|| layout_of(media, &body), Layout::Table);
-    let events = if envelope.is_binary_cloud_event() {
-        cloud_events::binary_data(body, media)?
-    } else {
-        decode(body, &layout, &mut memory).await?
-    };
-    envelope.read_cloud_fields(&events, &mut memory).await?;
-    // The fields are copied only for the events that are in the queue at the same time.
-    let queued_events = events.len().min(hosted.pipeline.stream().ring_size());
-    let field_bytes = envelope.field_bytes(queued_events);
+    let events = split_body(body, headers, media, csv, &mut envelope, &mut memory).await?;
+    let field_bytes = queued_field_bytes(&hosted, &envelope, &events);
     memory.reserve(memory.bytes() + field_bytes).await?;
     if is_dry_run {
         envelope.check(&hosted, &events, 0)?;
         return Ok(StatusCode::NO_CONTENT.into_response());
     }
+
     if envelope.expects_later_event(&hosted) {
-        // The condition would fail, and tell the client that the pipeline was replaced. But this server may
-        // have lost the lead without knowing it, and the new leader may have the event, so confirm the lead
-        // first. Box this future, so that the futures of all other requests stay small.
+        // The request's condition names an event that this server lacks. It would fail, and tell the client
+        // that the pipeline was replaced. But this server may have lost the lead without knowing it, and the
+        // new leader may have the event, so confirm the lead first. Box this future, so that the futures of
+        // all other requests stay small.
         Box::pin(confirm_end(app, pipeline)).await?;
         hosted = find_writable(app, pipeline)?;
     }
     let claim = envelope.claim(&hosted).await;
     let published = store(&hosted, &envelope, &events, claim, on_logged).await?;
-    let mut response = acknowledge(&published);
+    Ok(response_for(&hosted, &envelope, &published))
+}
+
+/// Returns the error for a CloudEvent in binary mode that comes with `format=csv`.
+fn cloud_event_as_csv() -> ApiError {
+    ApiError::invalid_parameter("a CloudEvent is one event, so `format=csv` can't split it")
+        .help("remove `format`, or the `ce-` headers")
+}
+
+/// Publishes the lines of an NDJSON body while it arrives, and returns the response.
+async fn publish_while_reading(
+    app: &Shared,
+    pipeline: &str,
+    hosted: Arc<Hosted>,
+    caller: Caller,
+    envelope: Envelope,
+    headers: &HeaderMap,
+    body: Body,
+) -> Result<Response, ApiError> {
+    let body = verify_compression(app, pipeline, caller, headers, body).await?;
+    let encoded = Encoded::of(headers)?;
+    stream::publish_lines(app, hosted, caller, envelope, body, encoded, wants_lines(headers)).await
+}
+
+/// Splits a whole body into events. Also adds the fields that depend on the body to `envelope`: the content
+/// type, and the fields of CloudEvents.
+async fn split_body(
+    body: Bytes,
+    headers: &HeaderMap,
+    media: Media,
+    csv: Option<Options>,
+    envelope: &mut Envelope,
+    memory: &mut BodyMemory<'_>,
+) -> Result<Events, ApiError> {
+    let layout = match csv {
+        Some(options) => Layout::Table(options),
+        None => {
+            envelope.keep_content_type(headers, media, &body)?;
+            layout_of(media, &body)
+        }
+    };
+    let events = if envelope.is_binary_cloud_event() {
+        cloud_events::binary_data(body, media)?
+    } else {
+        decode(body, &layout, memory).await?
+    };
+    envelope.read_cloud_fields(&events, memory).await?;
+    Ok(events)
+}
+
+/// Returns the memory for the copies of the request's fields. They are copied only for the events that are in
+/// the queue at the same time.
+#[inline]
+fn queued_field_bytes(hosted: &Hosted, envelope: &Envelope, events: &Events) -> usize {
+    let queued_events = events.len().min(hosted.pipeline.stream().ring_size());
+    envelope.field_bytes(queued_events)
+}
+
+/// Acknowledges the published events. If the request's condition names an event as `SEQUENCE@TIME`, the
+/// response's tag has that form too.
+#[inline]
+fn response_for(hosted: &Hosted, envelope: &Envelope, published: &Published) -> Response {
+    let mut response = acknowledge(published);
     if envelope.is_strict() {
-        let (name, tag) = LastEvent::of(&hosted, published.sequence).to_tag();
+        let (name, tag) = LastEvent::of(hosted, published.sequence).to_tag();
         response.headers_mut().insert(name, tag);
     }
-    Ok(response)
+    response
 }
 
 /// Returns how a body that isn't CSV is split into events.

@@ -50,26 +50,40 @@ pub(super) async fn run_query(
     limits: QueryLimits,
 ) -> Result<Replied, RequestError> {
     let query = || service.backend.query(name, body, identity, limits);
-    let mut responding = send_patiently(app, service, limits.arrived, limits.timeout, query).await?;
+    let responding = send_patiently(app, service, limits.arrived, limits.timeout, query).await?;
     let waits_for_sequence = limits.after >= 0;
     if waits_for_sequence {
-        let mut stops = app.stops();
-        tokio::select! {
-            biased;
-            replied = &mut responding => return replied,
-            _ = stops.wait_for(|stops| *stops) => {}
-        }
-        // The server is stopping, and a query that still waits for its sequence must not delay that.
-        if service.status().processed <= limits.after {
-            return Err(RequestError::Stopping);
-        }
+        wait_for_reply_after(app, service, responding, limits.after).await
+    } else {
+        responding.await
     }
+}
+
+/// Waits for the reply to a query that is answered only after the service has processed `sequence`. Fails if
+/// the server stops before the service has got that far.
+async fn wait_for_reply_after(
+    app: &App,
+    service: &ServiceHost,
+    mut responding: Responding,
+    sequence: i64,
+) -> Result<Replied, RequestError> {
+    let mut stops = app.stops();
+    tokio::select! {
+        biased;
+        replied = &mut responding => return replied,
+        _ = stops.wait_for(|stops| *stops) => {}
+    }
+    // The server is stopping, and a query that still waits for its sequence must not delay that.
+    let still_waits = service.status().processed <= sequence;
+    if still_waits {
+        return Err(RequestError::Stopping);
+    }
+    drop(stops);
     responding.await
 }
 
 /// Calls `send`, and while the service is busy or recovering, calls it again after each change of the
-/// service. Returns the last error once `timeout` has passed since `arrived`, or if the server stops. A
-/// recovery is awaited for at most `RECOVERY_TIMEOUT`.
+/// service. Returns the last error if the request's `patience` runs out, or the server stops.
 pub(super) async fn send_patiently<T>(
     app: &App,
     service: &ServiceHost,
@@ -79,21 +93,31 @@ pub(super) async fn send_patiently<T>(
 ) -> Result<T, RequestError> {
     // Most requests succeed at once, so the first attempt doesn't listen for changes. It may therefore have
     // missed one, and is repeated without waiting.
-    let mut changed = None;
+    match send() {
+        Err(error) if patience(&error, timeout).is_some() => {}
+        sent => return sent,
+    }
     loop {
-        let (patience, error) = match send() {
-            Err(error @ RequestError::Service(CallError::Busy)) => (timeout, error),
-            Err(error @ RequestError::Service(CallError::Recovering)) => {
-                (timeout.min(RECOVERY_TIMEOUT), error)
-            }
-            sent => return sent,
+        let changed = service.backend.changed();
+        let error = match send() {
+            Ok(sent) => return Ok(sent),
+            Err(error) => error,
         };
-        if let Some(changed) = changed
-            && !Box::pin(wait_for_change(app, changed, arrived + patience)).await
-        {
+        let Some(max_wait) = patience(&error, timeout) else { return Err(error) };
+        let has_changed = Box::pin(wait_for_change(app, changed, arrived + max_wait)).await;
+        if !has_changed {
             return Err(error);
         }
-        changed = Some(service.backend.changed());
+    }
+}
+
+/// Returns for how long after its arrival a request is repeated if it gets this error, or `None` if the error
+/// is final.
+fn patience(error: &RequestError, timeout: Duration) -> Option<Duration> {
+    match error {
+        RequestError::Service(CallError::Busy) => Some(timeout),
+        RequestError::Service(CallError::Recovering) => Some(timeout.min(RECOVERY_TIMEOUT)),
+        _ => None,
     }
 }
 

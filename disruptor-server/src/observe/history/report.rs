@@ -7,49 +7,73 @@ use super::{
     DAY_POINTS, FIVE_MINUTE_POINTS, HOUR_POINTS, History, MERGED_POINTS, STEP_SECONDS, Track, Tracks, time_of,
 };
 
-/// The steps in a response.
+/// The steps in a response. Each step merges the same number of consecutive stored points.
 #[derive(Clone, Copy, Debug)]
 struct Frame {
     span: Span,
-    /// The first step of the series.
-    first: u64,
-    /// The number of steps of the series that are merged into one step of the response.
-    merged: u64,
-    /// The number of steps in the response.
-    count: u64,
+    /// The number that the first stored point has in its series.
+    first_stored: u64,
+    stored_per_step: u64,
+    steps: u64,
 }
 
 impl Frame {
-    /// Returns the frame for a response that covers `span` and ends at the last sample. Consecutive steps of
-    /// the series are merged, so that the response has at most `points` steps.
-    fn new(history: &History, span: Span, points: Option<u64>) -> Self {
-        let (all, end) = match span {
-            Span::Day => (DAY_POINTS, history.now / MERGED_POINTS),
-            Span::FiveMinutes => (FIVE_MINUTE_POINTS, history.now),
-            _ => (HOUR_POINTS, history.now),
+    /// Returns the frame for a response that covers `span` in at most `max_steps` steps, and ends at the last
+    /// sample.
+    fn new(history: &History, span: Span, max_steps: Option<u64>) -> Self {
+        let stored_in_span = match span {
+            Span::Day => DAY_POINTS,
+            Span::FiveMinutes => FIVE_MINUTE_POINTS,
+            _ => HOUR_POINTS,
         };
-        let merged = all.div_ceil(points.unwrap_or(all).clamp(1, all));
-        let count = all / merged;
-        Self { span, first: (end + 1).saturating_sub(merged * count), merged, count }
+        let max_steps = max_steps.unwrap_or(stored_in_span).clamp(1, stored_in_span);
+        let stored_per_step = stored_in_span.div_ceil(max_steps);
+        // The oldest points are left out if they don't fill a step.
+        let steps = stored_in_span / stored_per_step;
+
+        // `now` counts the points of the hourly series, and the daily series has fewer.
+        let last_stored = if span == Span::Day { history.now / MERGED_POINTS } else { history.now };
+        let first_stored = (last_stored + 1).saturating_sub(steps * stored_per_step);
+        Self { span, first_stored, stored_per_step, steps }
+    }
+
+    /// Returns how many seconds one stored point covers.
+    fn seconds_per_stored(&self) -> u64 {
+        if self.span == Span::Day { MERGED_POINTS * STEP_SECONDS } else { STEP_SECONDS }
     }
 
     /// Returns the length of one step of the response, in seconds.
     fn step(&self) -> u64 {
-        let seconds = if self.span == Span::Day { MERGED_POINTS * STEP_SECONDS } else { STEP_SECONDS };
-        self.merged * seconds
+        self.stored_per_step * self.seconds_per_stored()
     }
 
+    /// Returns the time at which the first step begins.
     fn start(&self) -> String {
-        // Steps are numbered by their end time, so the first step begins where the previous one ends.
-        let start = self.first.saturating_sub(1) * self.step() / self.merged;
-        humantime::format_rfc3339_seconds(time_of(start)).to_string()
+        // Stored points are numbered by their end time, so the first one begins where the previous one ends.
+        let previous = self.first_stored.saturating_sub(1);
+        let start = time_of(previous * self.seconds_per_stored());
+        humantime::format_rfc3339_seconds(start).to_string()
     }
 
     /// Returns one point of the track for each step of the response, or `None` for a step without data.
     fn points(&self, track: &Track) -> Vec<Option<Point>> {
         let series: &Series = if self.span == Span::Day { &track.day } else { &track.hour };
-        let mut points = series.window(self.first..=self.first + self.merged * self.count - 1);
-        (0..self.count).map(|_| Point::merge(points.by_ref().take(self.merged as usize))).collect()
+        let last_stored = self.first_stored + self.steps * self.stored_per_step - 1;
+        let mut stored = series.window(self.first_stored..=last_stored);
+        let mut merge_next_step = || Point::merge(stored.by_ref().take(self.stored_per_step as usize));
+        (0..self.steps).map(|_| merge_next_step()).collect()
+    }
+
+    /// Like `points`, for all stages of a pipeline together. Each point has their highest backlog and
+    /// latency, and the sum of their failures.
+    fn points_of_all_stages(&self, tracks: &Tracks) -> Vec<Option<Point>> {
+        let mut merged = vec![None::<Point>; self.steps as usize];
+        for track in tracks.stages.values() {
+            for (so_far, point) in merged.iter_mut().zip(self.points(track)) {
+                *so_far = Point::merge([*so_far, point].into_iter());
+            }
+        }
+        merged
     }
 }
 
@@ -93,20 +117,13 @@ impl History {
     pub(crate) fn all(&self, span: Span, points: Option<u64>) -> ServerHistory {
         let frame = Frame::new(self, span, points);
         let summary = |(name, tracks): (&String, &Tracks)| {
-            // For each step, merge the points of all stages: the highest backlog and latency, and the sum of
-            // the failures.
-            let mut worst = vec![None::<Point>; frame.count as usize];
-            for track in tracks.stages.values() {
-                for (worst, point) in worst.iter_mut().zip(frame.points(track)) {
-                    *worst = Point::merge([*worst, point].into_iter());
-                }
-            }
+            let stages = frame.points_of_all_stages(tracks);
             build!(PipelineSummary {
                 name: name.clone(),
                 published: list(&frame.points(&tracks.published), |point| point.rate),
-                backlog: list(&worst, |point| point.backlog),
-                latency_p99: latencies(&worst, |point| point.p99),
-                failed: list(&worst, |point| point.failed),
+                backlog: list(&stages, |point| point.backlog),
+                latency_p99: latencies(&stages, |point| point.p99),
+                failed: list(&stages, |point| point.failed),
             })
         };
         let pipelines = self.pipelines.iter().map(summary).collect();

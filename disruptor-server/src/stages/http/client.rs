@@ -90,17 +90,20 @@ impl Client {
         *request.headers_mut() = headers;
         let sent = self.agent.run(request);
         let mut state = lock(&self.state);
-        let State { verifies: is_verified, is_connecting: failed_to_connect } = *state;
-        state.is_connecting = false;
+        // The connector leaves this flag set if it fails.
+        let failed_to_connect = std::mem::take(&mut state.is_connecting);
         match sent {
             Ok(response) => {
                 state.verifies = false;
                 Ok(response.map(read_beginning))
             }
-            Err(ureq::Error::Timeout(_)) if !failed_to_connect => Err(Error::Timeout),
-            Err(ureq::Error::Io(error)) if !failed_to_connect && is_disconnect(&error) => {
+            Err(error) if failed_to_connect => Err(Error::Unreachable(error.to_string())),
+            Err(ureq::Error::Timeout(_)) => Err(Error::Timeout),
+            Err(ureq::Error::Io(error)) if is_disconnect(&error) => {
+                let broken = Error::Broken { reason: error.to_string(), is_verified: state.verifies };
+                // From now until the next response, check that each new connection stays open.
                 state.verifies = true;
-                Err(Error::Broken { reason: error.to_string(), is_verified })
+                Err(broken)
             }
             Err(error) => Err(Error::Unreachable(error.to_string())),
         }
@@ -143,6 +146,22 @@ struct AllowedOnly {
     inner: DefaultConnector,
 }
 
+impl AllowedOnly {
+    /// Resolves the host of a request, and returns the addresses that stages may connect to. Fails if the
+    /// host isn't allowed, or none of its addresses is.
+    fn resolve_allowed(&self, details: &ConnectionDetails<'_>) -> Result<ResolvedSocketAddrs, ureq::Error> {
+        let refused = |text: String| io::Error::new(ErrorKind::PermissionDenied, text);
+        let origin = Origin::of(details.uri).map_err(refused)?;
+        self.permissions.targets.check(&origin).map_err(refused)?;
+        let found = DefaultResolver::default().resolve(details.uri, details.config, details.timeout)?;
+        let mut allowed = Deferred.empty();
+        for address in self.permissions.targets.select(&origin, &found).map_err(refused)? {
+            allowed.push(address);
+        }
+        Ok(allowed)
+    }
+}
+
 impl Connector for AllowedOnly {
     type Out = Box<dyn Transport>;
 
@@ -151,17 +170,10 @@ impl Connector for AllowedOnly {
         details: &ConnectionDetails<'_>,
         _: Option<()>,
     ) -> Result<Option<Self::Out>, ureq::Error> {
+        // An early return leaves this set, which tells the client that connecting has failed.
         lock(&self.state).is_connecting = true;
-        let refused = |text: String| io::Error::new(ErrorKind::PermissionDenied, text);
-        let origin = Origin::of(details.uri).map_err(refused)?;
-        self.permissions.targets.check(&origin).map_err(refused)?;
-        let found = DefaultResolver::default().resolve(details.uri, details.config, details.timeout)?;
-        let mut addrs = Deferred.empty();
-        for address in self.permissions.targets.select(&origin, &found).map_err(refused)? {
-            addrs.push(address);
-        }
         let resolved = ConnectionDetails {
-            addrs,
+            addrs: self.resolve_allowed(details)?,
             current_time: Arc::clone(&details.current_time),
             run_connector: Arc::clone(&details.run_connector),
             register_shutdown: Arc::clone(&details.register_shutdown),
