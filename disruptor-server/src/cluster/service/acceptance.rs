@@ -47,7 +47,7 @@ impl Cluster {
     fn lead_and_accept(&self, host: &ServiceHost, sequence: Sequence) -> Result<(), Error> {
         match self.promote(&host.name, ELECTION_TIMEOUT) {
             Some(Err(error)) => Err(Error::Rejected { reason: error.to_string() }),
-            // `None` means that the service isn't replicated, and so needs no election.
+            // `None` means that the service isn't replicated here, or that this server is stopping.
             Some(Ok(())) | None => self.accept_and_announce(host, sequence),
         }
     }
