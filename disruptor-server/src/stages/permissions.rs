@@ -127,11 +127,16 @@ pub(crate) fn is_below_any<'a>(
 /// Whether `path` lies in the directory `allowed`. `real_ancestor` is the part of `path` that exists, with
 /// its symlinks resolved.
 fn is_below(path: &Path, real_ancestor: &Path, allowed: &Path) -> bool {
-    let real_allowed = allowed.canonicalize().unwrap_or_else(|_| allowed.to_owned());
-    let is_ancestor_inside = real_ancestor.starts_with(&real_allowed);
-    // If the allowed directory doesn't exist yet, the existing ancestor lies above it.
-    let is_ancestor_above = real_allowed.starts_with(real_ancestor);
-    path.starts_with(allowed) && (is_ancestor_inside || is_ancestor_above)
+    if !path.starts_with(allowed) {
+        return false;
+    }
+    match allowed.canonicalize() {
+        // The operator has named this very path. If it is an input's file, the ancestor is its directory.
+        Ok(real_allowed) if path == allowed => real_allowed.starts_with(real_ancestor),
+        Ok(real_allowed) => real_ancestor.starts_with(real_allowed),
+        // The allowed directory doesn't exist yet, so the existing ancestor lies above it.
+        Err(_) => allowed.starts_with(real_ancestor),
+    }
 }
 
 /// Locates a command's executable in the same way as the OS.
@@ -146,4 +151,28 @@ fn check_program(command: &[String]) -> Result<(), String> {
         std::env::split_paths(&path).any(|directory| is_executable(&directory.join(program)))
     };
     if is_there { Ok(()) } else { Err(format!("`{}` is not an executable file", program.escape_debug())) }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    #[test]
+    fn link_to_a_parent_leads_out_of_the_allowed_directory() {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let parent = scratch.path().canonicalize().expect("there");
+        let allowed = parent.join("out");
+        let permissions = Permissions { directories: vec![allowed.clone()], ..Permissions::default() };
+        assert!(permissions.allows_directory(&allowed.join("new")), "it needn't exist yet");
+
+        fs::create_dir(&allowed).expect("created");
+        symlink(&parent, allowed.join("up")).expect("linked");
+        assert!(permissions.allows_directory(&allowed));
+        assert!(permissions.allows_directory(&allowed.join("new")));
+        assert!(!permissions.allows_directory(&allowed.join("up")));
+        assert!(!permissions.allows_directory(&allowed.join("up/new")));
+    }
 }
