@@ -1,7 +1,7 @@
 //! Readers, for streams that another process writes.
 
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use disruptor_journal::Follow;
 use disruptor_runtime::Sequence;
@@ -69,13 +69,16 @@ impl Reader {
     /// # Errors
     /// Returns a [`ConsumeError`] if the event can't be read.
     pub fn next_within(&mut self, limit: Duration) -> Result<Option<Event<'_>>, ConsumeError> {
+        let mut waiting_since: Option<Instant> = None;
         loop {
             if let Some(sequence) = self.copy_next_event()? {
                 let event =
                     Event::decode(sequence, &self.stored).ok_or(ConsumeError::Envelope { sequence })?;
                 return Ok(Some(event));
             }
-            let has_more = self.follow.wait(limit)?;
+            // A timer ends a wait without bringing an event, so all waits share the limit.
+            let waited = waiting_since.get_or_insert_with(Instant::now).elapsed();
+            let has_more = self.follow.wait(limit.saturating_sub(waited))?;
             if !has_more {
                 return Ok(None);
             }

@@ -306,6 +306,26 @@ fn a_consumer_that_is_too_slow_gets_the_new_start_of_the_stream() {
 }
 
 #[test]
+fn reader_times_out_while_timers_are_stored() {
+    within("a reader times out while timers are stored", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let stream = Stream::open(scratch.path()).expect("opened");
+        let mut publisher = stream.publisher();
+        publish(&mut publisher, 0..1);
+        let mut reader = Reader::open(scratch.path(), 0).expect("there");
+        assert!(reader.next_within(LONG).expect("readable").is_some());
+        let limit = Duration::from_millis(200);
+        let reading = thread::spawn(move || reader.next_within(limit).expect("readable").is_none());
+        let tomorrow = SystemTime::now() + Duration::from_secs(24 * 60 * 60);
+        while !reading.is_finished() {
+            publisher.publish_at(tomorrow, "later").expect("published").wait().expect("committed");
+            thread::sleep(limit / 20);
+        }
+        assert!(reading.join().expect("it ends"), "no timer is due");
+    });
+}
+
+#[test]
 fn another_process_reads_committed_events() {
     within("another process reads committed events", || {
         const DIRECTORY: &str = "STREAM_READER_DIRECTORY";
