@@ -39,7 +39,7 @@ impl<'a, D: Declaration> Leading<'a, D> {
 /// because waiting helps with a full disk, but not with a limit that was lowered.
 pub(super) fn retry_after(error: CallError, max_sleep: Duration) -> Result<Duration, Failure> {
     match error {
-        CallError::Busy => Ok(RETRY_INTERVAL),
+        CallError::Busy => Ok(RETRY_INTERVAL.min(max_sleep)),
         CallError::Publish(error @ PublishError::TooLarge { .. }) => {
             Err(Failure::storage(format!("the service can't log a call of its own: {error}")))
         }

@@ -111,8 +111,8 @@ impl OwnCalls {
     ) -> Result<Duration, Failure> {
         leading.handle.ports.wake_at_sequence.set(Sequence::MAX);
         let sleep = self.fire_timers(leading, max_sleep)?;
-        let retry = self.write_follow_ups(leading)?;
-        Ok(retry.map_or(sleep, |retry| retry.min(sleep)))
+        let follow_up_sleep = self.write_follow_ups(leading)?;
+        Ok(sleep.min(follow_up_sleep))
     }
 
     /// Writes a tick or the scheduled calls, if the first timer is due. Returns how long to sleep.
@@ -230,19 +230,19 @@ impl OwnCalls {
     }
 
     /// Writes the effects' follow-up calls. Each effect has only one batch in flight, so that a lost batch
-    /// leaves no gap. Returns how long to sleep, or `None` if the follow-ups set no limit.
+    /// leaves no gap. Returns how long to sleep, which is `Duration::MAX` if the follow-ups set no limit.
     pub(crate) fn write_follow_ups<D: Declaration>(
         &mut self,
         leading: &Leading<'_, D>,
-    ) -> Result<Option<Duration>, Failure> {
+    ) -> Result<Duration, Failure> {
         let effects = &leading.handle.ports.effects;
-        let mut sleep = None;
+        let mut sleep = Duration::MAX;
         self.follow_ups.resize_with(effects.len(), FollowUps::default);
         for (port, follow_ups) in effects.iter().zip(&mut self.follow_ups) {
             let retry_delay = follow_ups.write_next_batch(leading, port)?;
-            // The last effect that sets a limit decides.
+            // A batch sets a limit of zero only once: it is processed, so the next turn finds it committed.
             if let Some(limit) = follow_ups.wake_after_batch(leading).or(retry_delay) {
-                sleep = Some(limit);
+                sleep = sleep.min(limit);
             }
         }
         Ok(sleep)
