@@ -20,13 +20,27 @@ impl<M: MessageType> EngineBuilder<M> {
         self
     }
 
+    /// Checks the configuration, if there is one, and lets its settings override the builder's.
     pub(super) fn apply_config(&mut self) -> Result<(), Error> {
         let Some(config) = self.config.take() else { return Ok(()) };
         let names: Vec<_> = self.agents.iter().map(|agent| agent.settings.name.as_str()).collect();
         config.check_agents(&names)?;
         check_cores(&config)?;
+
+        self.override_ring(&config);
+        self.override_places(&config);
+        self.stream = stream(self.stream.clone(), &config.stream);
+        if let Some((limits, _)) = &mut self.alerts {
+            *limits = alerts(*limits, &config.alerts);
+        }
+        self.override_agents(&config);
+        Ok(())
+    }
+
+    /// Applies the ring's size, its wait strategy and its use of huge pages.
+    fn override_ring(&mut self, config: &EngineConfig) {
         self.ring = config.ring.or(self.ring);
-        // `memory` collects the options of the in-memory ring.
+        // `memory` collects the options of the in-memory ring, and `stream` has those of a durable engine.
         if let Some(wait) = config.wait_strategy {
             self.memory.push(Box::new(move |builder| wait.apply(builder)));
             self.stream = self.stream.clone().wait(wait);
@@ -36,16 +50,20 @@ impl<M: MessageType> EngineBuilder<M> {
                 builder.huge_pages(wanted);
             }));
         }
+    }
+
+    /// Applies the cores and the priority for the agents that have none of their own.
+    fn override_places(&mut self, config: &EngineConfig) {
         match &config.cores {
             Some(config::Cores::Auto) => self.places.cores = Cores::Auto,
             Some(config::Cores::List(cores)) => self.places.cores = Cores::List(cores.0.clone()),
             None => {}
         }
         self.places.priority = config.priority.or(self.places.priority);
-        self.stream = stream(self.stream.clone(), &config.stream);
-        if let Some((limits, _)) = &mut self.alerts {
-            *limits = alerts(*limits, &config.alerts);
-        }
+    }
+
+    /// Applies the configuration's defaults to each agent, and then the settings for that agent alone.
+    fn override_agents(&mut self, config: &EngineConfig) {
         for options in &mut self.agents {
             let settings = &mut options.settings;
             apply_to_agent(settings, &config.defaults);
@@ -53,24 +71,30 @@ impl<M: MessageType> EngineBuilder<M> {
                 apply_to_agent(settings, own);
             }
         }
-        Ok(())
     }
 }
 
 /// Fails if the configuration names a core that the machine doesn't have.
 fn check_cores(config: &EngineConfig) -> Result<(), Error> {
-    let mut lists = vec![("/defaults/cores".to_owned(), config.defaults.cores.as_ref())];
-    if let Some(config::Cores::List(cores)) = &config.cores {
-        lists.push(("/cores".to_owned(), Some(cores)));
+    if let Some(cores) = &config.defaults.cores {
+        check_core_list(config, "/defaults/cores", &cores.0)?;
     }
-    lists.extend(
-        config.agents.iter().map(|(name, agent)| (format!("/agents/{name}/cores"), agent.cores.as_ref())),
-    );
-    for (pointer, cores) in lists {
-        for core in cores.into_iter().flat_map(|cores| &cores.0) {
-            if let Err(error) = ThreadPlace::default().core(*core) {
-                return Err(config.refuse(&pointer, error.to_string()).into());
-            }
+    if let Some(config::Cores::List(cores)) = &config.cores {
+        check_core_list(config, "/cores", &cores.0)?;
+    }
+    for (name, agent) in &config.agents {
+        if let Some(cores) = &agent.cores {
+            check_core_list(config, &format!("/agents/{name}/cores"), &cores.0)?;
+        }
+    }
+    Ok(())
+}
+
+/// Fails if the machine lacks one of these cores. `pointer` says where the configuration lists them.
+fn check_core_list(config: &EngineConfig, pointer: &str, cores: &[usize]) -> Result<(), Error> {
+    for &core in cores {
+        if let Err(error) = ThreadPlace::default().core(core) {
+            return Err(config.refuse(pointer, error.to_string()).into());
         }
     }
     Ok(())

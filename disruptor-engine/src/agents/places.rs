@@ -26,42 +26,70 @@ pub(super) struct Places {
     pub(super) priority: Option<u8>,
 }
 
+/// The list of cores for the agents that have none of their own. It is empty if there is no such list.
+struct SharedCores<'a> {
+    list: &'a [usize],
+    taken: usize,
+}
+
+impl SharedCores<'_> {
+    /// Takes the next core. Returns `None` if there is no list, and fails if the list is used up.
+    fn take_next(&mut self) -> Result<Option<usize>, String> {
+        if self.list.is_empty() {
+            return Ok(None);
+        }
+        let Some(&core) = self.list.get(self.taken) else {
+            return Err(format!("no core is left for it: `cores` lists only {}", self.list.len()));
+        };
+        self.taken += 1;
+        Ok(Some(core))
+    }
+}
+
 impl Places {
-    /// Returns the affinity and priority of each thread, in the order of the agents and their workers. The
-    /// workers of an agent without cores of its own take the next ones from the shared list, if there is one.
+    /// Returns the affinity and priority of each thread, in the order of the agents and their workers.
     pub(super) fn of<M: MessageType>(
         &self,
         agents: &[AgentOptions<M>],
         workers: &Workers,
     ) -> Result<Vec<ThreadPlace>, Error> {
-        let shared = if let Cores::List(cores) = &self.cores { &cores[..] } else { &[] };
-        let mut shared_left = shared.iter().copied();
+        let list = if let Cores::List(cores) = &self.cores { &cores[..] } else { &[] };
+        let mut shared = SharedCores { list, taken: 0 };
         let mut places = Vec::new();
-        for AgentOptions { settings: agent, .. } in agents {
-            let wrong = |problem: String| Error::Agent { agent: agent.name.clone(), problem };
-            let count = workers[&agent.name].len();
-            if !agent.cores.is_empty() && agent.cores.len() < count {
-                let cores = agent.cores.len();
-                return Err(wrong(format!(
-                    "it has {count} workers, but only {cores} cores: list one core per worker"
-                )));
-            }
-            for index in 0..count {
-                let core = agent.cores.get(index).copied().or_else(|| shared_left.next());
-                if core.is_none() && !shared.is_empty() {
-                    return Err(wrong(format!(
-                        "no core is left for it: `cores` lists only {}",
-                        shared.len()
-                    )));
-                }
-                let priority = agent.priority.or(self.priority);
-                places.push(thread_place(core, priority).map_err(|error| wrong(error.to_string()))?);
-            }
+        for agent in agents {
+            let name = &agent.settings.name;
+            self.place_workers(agent, workers[name].len(), &mut shared, &mut places)
+                .map_err(|problem| Error::Agent { agent: name.clone(), problem })?;
         }
         if self.cores == Cores::Auto {
             ThreadPlace::choose_cores(&mut places);
         }
         Ok(places)
+    }
+
+    /// Appends a place for each of an agent's `count` workers. They get the agent's own cores, or the next
+    /// `shared` ones if it has none.
+    fn place_workers<M: MessageType>(
+        &self,
+        agent: &AgentOptions<M>,
+        count: usize,
+        shared: &mut SharedCores<'_>,
+        places: &mut Vec<ThreadPlace>,
+    ) -> Result<(), String> {
+        let own = &agent.settings.cores;
+        if !own.is_empty() && own.len() < count {
+            let cores = own.len();
+            return Err(format!("it has {count} workers, but only {cores} cores: list one core per worker"));
+        }
+        let priority = agent.settings.priority.or(self.priority);
+        for worker in 0..count {
+            let core = match own.get(worker) {
+                Some(&core) => Some(core),
+                None => shared.take_next()?,
+            };
+            places.push(thread_place(core, priority).map_err(|error| error.to_string())?);
+        }
+        Ok(())
     }
 }
 

@@ -46,18 +46,23 @@ pub(crate) fn load(consumers: &Consumers, named: &Named) -> Result<Option<(Seque
     Ok(Some((next, whole)))
 }
 
-/// Seals the run of a group that isn't loaded, and makes the group forget the events from `end` on.
+/// Rolls back the saved state of a group that isn't loaded. The group forgets the events from `end` on, and
+/// the leases that it has given out so far count only for the events before `end`.
 pub(crate) fn seal(consumers: &Consumers, group: &Named, end: Sequence) -> Result<(), Error> {
-    let (next, bytes) = match load(consumers, group) {
+    let (next, state) = match load(consumers, group) {
         Ok(Some(saved)) => saved,
+        Ok(None) => return Ok(()),
         // The group reports its damage when it is loaded.
-        Ok(None) | Err(Error::Damaged { .. }) => return Ok(()),
+        Err(Error::Damaged { .. }) => return Ok(()),
         Err(error) => return Err(error),
     };
-    match stored::sealed(&bytes, next, end) {
-        Some(sealed) => group.save_snapshot(end, &sealed),
-        // The state can't be decoded, so only the sequence that is saved with it is rolled back.
-        None if next > end => group.save_snapshot(end, &bytes),
-        None => Ok(()),
+    if let Some(rolled_back) = stored::sealed(&state, next, end) {
+        return group.save_snapshot(end, &rolled_back);
     }
+    // The state needs no change, or can't be decoded. If it is ahead of `end`, it is the latter, so only the
+    // sequence that is saved with it can be rolled back.
+    if next > end {
+        group.save_snapshot(end, &state)?;
+    }
+    Ok(())
 }

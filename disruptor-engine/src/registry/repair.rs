@@ -28,6 +28,21 @@ impl Named {
         let _exceptions = lock(&self.exceptions);
         inspect(&self.directory)
     }
+
+    /// Returns a flaw of the consumer's small files that a scrub must deal with, if there is one.
+    fn flaw_to_repair(&self) -> Result<Option<Flaw>, Error> {
+        let looks_intact = matches!(inspect(&self.directory), Ok(None));
+        if looks_intact {
+            return Ok(None);
+        }
+        // A file that was torn when the stream was opened is left alone, because a standby may still get the
+        // lost save from another replica.
+        if lock(&self.torn).is_some() {
+            return Ok(None);
+        }
+        // The first check took no locks, so it may have mistaken a write in progress for a flaw.
+        self.inspect_at_rest()
+    }
 }
 
 impl Consumers {
@@ -59,13 +74,9 @@ impl Consumers {
         if self.has(&named) { checked } else { Ok(0) }
     }
 
+    /// Repairs a flaw of the consumer's small files, and then verifies its snapshot, whose size it returns.
     fn scrub_named(&self, named: &Named) -> Result<u64, Error> {
-        // The first check takes no locks, so it may mistake a write in progress for a flaw.
-        let is_suspect = !matches!(inspect(&named.directory), Ok(None));
-        // A file that was torn at the start is left alone, because a standby may still get the lost save from
-        // another replica.
-        let needs_second_check = is_suspect && lock(&named.torn).is_none();
-        if needs_second_check && let Some(flaw) = named.inspect_at_rest()? {
+        if let Some(flaw) = named.flaw_to_repair()? {
             self.repair_flaw(named, flaw)?;
         }
         files::verify(&named.snapshot_path())

@@ -45,13 +45,18 @@ impl Inlet {
         }
     }
 
-    /// Like [`queue`](Self::queue), but never waits. If the queue that this publisher has used last is
-    /// closed, this joins the stream's current queue instead.
+    /// Returns the queue that this publisher has used last if it is still open, or else the stream's current
+    /// queue. Unlike [`queue`](Self::queue), this never waits for an idle stream to wake.
     pub(super) fn open_queue(&mut self, core: &StreamCore) -> Result<&Arc<Queue>, PublishError> {
-        self.queue.take_if(|queue| !queue.is_open());
+        let has_closed = self.queue.as_ref().is_some_and(|queue| !queue.is_open());
+        if has_closed {
+            self.leave();
+        }
         let waits = false;
-        self.queue(core, waits)?;
-        Ok(self.queue.as_ref().expect("it has just joined"))
+        match &mut self.queue {
+            Some(queue) => Ok(queue),
+            vacant => Ok(vacant.insert(core.join(waits)?)),
+        }
     }
 
     /// Calls `append` with the current queue, and again with the next queue if that one has closed. Returns
@@ -107,6 +112,22 @@ impl Inlet {
     }
 }
 
+/// Grows a reservation to `bytes` as soon as the budget has room. Fails if the queue closes meanwhile.
+#[inline]
+fn wait_for_memory(reservation: &mut Reservation, bytes: usize, queue: &Queue) -> Result<(), Refusal> {
+    while !reservation.try_resize(bytes) {
+        // The events in the queue free their memory once they are on the disk.
+        queue.hurry();
+        if reservation.resize_within(bytes, MEMORY_POLL_INTERVAL) {
+            return Ok(());
+        }
+        if !queue.is_open() {
+            return Err(Refusal::Closed);
+        }
+    }
+    Ok(())
+}
+
 impl StreamCore {
     /// Returns the current queue for a publisher. If `waits` is true, this waits until an idle stream has
     /// woken.
@@ -140,7 +161,8 @@ impl StreamCore {
         }
     }
 
-    /// Reserves the memory of the events, and locks the queue once it has room for them.
+    /// Reserves the memory of the events, and locks the queue for appending them. If there is no room, this
+    /// waits if `waits` is true, and otherwise returns `Full`.
     #[inline]
     pub(super) fn make_room_for<'q>(
         &self,
@@ -149,17 +171,26 @@ impl StreamCore {
         waits: bool,
     ) -> Result<Appender<'q>, Refusal> {
         let reservation = self.reserve(queue, events, waits)?;
-        // A publisher that waits may exceed the capacity. Otherwise, smaller publishers could starve it.
-        let needed_slots = if waits { 1 } else { events.ends.len() };
-        let mut appender = match queue.try_append(needed_slots) {
-            Err(Refusal::Full) if waits => self.signal.wait_for(|| match queue.try_append(needed_slots) {
-                Err(Refusal::Full) => None,
-                attempt => Some(attempt),
-            })?,
-            attempt => attempt?,
-        };
+        let mut appender =
+            if waits { self.lock_once_not_full(queue)? } else { queue.try_append(events.ends.len())? };
         appender.reservation = reservation;
         Ok(appender)
+    }
+
+    /// Waits until the queue has room for at least one event, and locks it. Fails if the queue closes.
+    #[inline]
+    fn lock_once_not_full<'q>(&self, queue: &'q Queue) -> Result<Appender<'q>, Refusal> {
+        // A publisher that waits may exceed the capacity. If it waited for room for all its events, smaller
+        // publishers could starve it.
+        let needed_slots = 1;
+        let lock_unless_full = || match queue.try_append(needed_slots) {
+            Err(Refusal::Full) => None,
+            result => Some(result),
+        };
+        match lock_unless_full() {
+            Some(result) => result,
+            None => self.signal.wait_for(lock_unless_full),
+        }
     }
 
     /// Reserves the memory of these events. Returns `None` if they need no reservation, because all of them
@@ -177,18 +208,10 @@ impl StreamCore {
         }
         let bytes = events.ends[events.ends.len() - 1] - events.begin;
         let mut reservation = self.options.memory.empty(Use::Rings);
-        while !reservation.try_resize(bytes) {
-            if !waits {
-                return Err(Refusal::Full);
-            }
-            // The waiting events free their memory once they are on the disk.
-            queue.hurry();
-            if reservation.resize_within(bytes, MEMORY_POLL_INTERVAL) {
-                break;
-            }
-            if !queue.is_open() {
-                return Err(Refusal::Closed);
-            }
+        if waits {
+            wait_for_memory(&mut reservation, bytes, queue)?;
+        } else if !reservation.try_resize(bytes) {
+            return Err(Refusal::Full);
         }
         Ok(Some(reservation))
     }
@@ -219,16 +242,17 @@ impl StreamCore {
         }
     }
 
-    /// Publishes the appended events, and returns the sequence of the first. They may wait for `linger`
-    /// before their sync, unless the stream has a live consumer or a write-ahead log.
+    /// Publishes the appended events, and returns the sequence of the first. Their sync may be delayed by
+    /// `linger`, unless the stream has a live consumer or a write-ahead log.
     #[inline]
     pub(super) fn finish(&self, appender: Appender<'_>, events: usize, linger: Duration) -> Sequence {
-        // A consumer that goes live later takes the queue's lock to end the linger.
-        let lingers = !linger.is_zero() && !self.has_live_consumers() && self.unwritten.is_none();
-        if lingers {
-            self.may_linger.set();
+        let has_write_ahead_log = self.unwritten.is_some();
+        if linger.is_zero() || self.has_live_consumers() || has_write_ahead_log {
+            return appender.finish(events, Duration::ZERO);
         }
-        appender.finish(events, if lingers { linger } else { Duration::ZERO })
+        // A consumer that goes live later takes the queue's lock to end the delay.
+        self.may_linger.set();
+        appender.finish(events, linger)
     }
 
     /// Waits for room in the queue, copies the events into it, and returns the sequence of the first. There

@@ -12,6 +12,7 @@
 //! already run.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::sync::mpsc::{self, Receiver, Sender, TryRecvError};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
@@ -46,6 +47,40 @@ struct State {
     waiting: BTreeMap<String, Option<Box<Definition>>>,
     /// The pipelines that a thread is opening now.
     claimed: BTreeSet<String>,
+}
+
+impl State {
+    /// Makes a pipeline from the configuration wait, unless a thread is opening it now.
+    fn add_configured(&mut self, definition: &Definition) {
+        if self.claimed.contains(&definition.name) {
+            return;
+        }
+        // The pipeline may be waiting already. If it has a definition too, it keeps that one.
+        let configured = self.waiting.entry(definition.name.clone()).or_default();
+        if configured.is_none() {
+            *configured = Some(Box::new(definition.clone()));
+        }
+    }
+}
+
+/// What a pipeline's directory holds.
+enum Occupant {
+    Local,
+    Replica,
+    /// There is no definition, and no sign that a local pipeline has lost one.
+    Unknown,
+}
+
+impl Occupant {
+    fn of(directory: &Path) -> Self {
+        if Pipeline::exists(directory) {
+            return if is_replica(directory) { Self::Replica } else { Self::Local };
+        }
+        // A local pipeline that has lost its definition still counts, so that the attempt to open it reports
+        // the loss.
+        let has_lost_definition = check_definition_exists(directory).is_err();
+        if has_lost_definition && !is_replica(directory) { Self::Local } else { Self::Unknown }
+    }
 }
 
 /// The right to open a pipeline. Dropping it wakes the threads that wait for the pipeline.
@@ -131,41 +166,36 @@ impl Pipelines {
     /// Leaves only the local pipelines waiting, because the cluster opens the replicas itself. Each replica
     /// is recorded as a failure until then, so that the cluster knows about it when it starts.
     pub(crate) fn find_replicas(&self) {
-        let keeps_waiting = |name: &str| {
-            let directory = self.directory.join(name);
-            if !Pipeline::exists(&directory) {
-                // Record no failure, because the cluster may still create a replica in this directory. A
-                // local pipeline that has lost its definition keeps waiting, so that the attempt to open it
-                // reports the loss.
-                let has_lost_definition = check_definition_exists(&directory).is_err();
-                return has_lost_definition && !is_replica(&directory);
-            }
-            if is_replica(&directory) {
-                self.fail(name, vec![needs_cluster()]);
-                return false;
-            }
-            true
-        };
-        self.unopened.change(|state| state.waiting.retain(|name, _| keeps_waiting(name)));
+        self.unopened.change(|state| {
+            state.waiting.retain(|name, _| match Occupant::of(&self.directory.join(name)) {
+                Occupant::Local => true,
+                Occupant::Replica => {
+                    self.fail(name, vec![needs_cluster()]);
+                    false
+                }
+                // This is no failure, because the cluster may still create a replica in the directory.
+                Occupant::Unknown => false,
+            });
+        });
     }
 
-    /// Adds the configuration's local pipelines to the waiting pipelines, unless they are open, failed or
-    /// claimed, or the cluster has their name. A request for one that doesn't exist yet then creates it,
-    /// instead of finding nothing.
+    /// Adds the configuration's local pipelines to the waiting ones, unless their names are in use. A request
+    /// for one that doesn't exist yet then creates it, instead of finding nothing.
     pub(crate) fn expect(&self, configured: &[Definition]) {
-        let is_taken = |name: &str| {
-            self.failure(name).is_some()
-                || self.get_open(name).is_some()
-                || self.cluster().is_some_and(|cluster| cluster.has(name))
-        };
         let expected: Vec<_> =
-            configured.iter().filter(|it| !it.is_replicated() && !is_taken(&it.name)).collect();
-        self.unopened.change(|State { waiting, claimed }| {
-            for definition in expected.into_iter().filter(|it| !claimed.contains(&it.name)) {
-                let first_definition = waiting.entry(definition.name.clone()).or_default();
-                first_definition.get_or_insert_with(|| Box::new(definition.clone()));
+            configured.iter().filter(|it| !it.is_replicated() && !self.is_name_in_use(&it.name)).collect();
+        self.unopened.change(|state| {
+            for definition in expected {
+                state.add_configured(definition);
             }
         });
+    }
+
+    /// Whether a pipeline with this name has failed, is open, or has a replica on this server.
+    fn is_name_in_use(&self, name: &str) -> bool {
+        self.failure(name).is_some()
+            || self.get_open(name).is_some()
+            || self.cluster().is_some_and(|cluster| cluster.has(name))
     }
 
     /// Opens a pipeline if it is still waiting, or waits for the thread that is opening it.
@@ -229,24 +259,32 @@ impl Pipelines {
     /// failure needs an operator, who may be in the middle of restoring the files.
     pub(crate) fn retry_after_disk_errors(&self) {
         for (name, problems) in self.failures() {
-            if !may_pass(&problems) {
-                continue;
+            if may_pass(&problems) {
+                // While another change is in progress, the remaining pipelines are left to a later call.
+                let Some(_one_at_a_time) = self.try_lock_changes() else { return };
+                self.retry_if_local(&name);
             }
-            let Some(_one_at_a_time) = self.try_lock_changes() else { return };
-            let directory = self.directory.join(&name);
-            // An unreadable definition could be that of a replica.
-            let is_local = read_definition(&directory).is_ok() && !is_replica(&directory);
-            // The pipeline may have been opened or deleted before the lock was taken.
-            if !is_local || self.failure(&name).is_none() {
-                continue;
-            }
-            if sync_unfinished(&directory).is_err() {
-                continue;
-            }
-            match self.open_stored(&name) {
-                Ok(_) => log(format_args!("pipeline `{name}`: it is open, because the error has passed")),
-                Err(problems) => self.fail(&name, problems),
-            }
+        }
+    }
+
+    /// Tries again to open a failed pipeline, if it is local. The caller holds the change lock.
+    fn retry_if_local(&self, name: &str) {
+        let directory = self.directory.join(name);
+        // An unreadable definition could be that of a replica.
+        if read_definition(&directory).is_err() || is_replica(&directory) {
+            return;
+        }
+        // The pipeline may have been opened or deleted before the lock was taken.
+        if self.failure(name).is_none() {
+            return;
+        }
+        // The failed attempt may have left files that aren't durable yet.
+        if sync_unfinished(&directory).is_err() {
+            return;
+        }
+        match self.open_stored(name) {
+            Ok(_) => log(format_args!("pipeline `{name}`: it is open, because the error has passed")),
+            Err(problems) => self.fail(name, problems),
         }
     }
 
@@ -285,8 +323,9 @@ pub(crate) struct Opener {
 }
 
 impl Opener {
-    /// Opens the first pipelines on this thread. Returns `None` if no pipeline is left. Otherwise background
-    /// threads open the rest, and then call `done`.
+    /// Opens the first pipelines on this thread. Background threads open the rest, and then call `done`.
+    /// Returns `None` if no such threads were started: all pipelines have then been tried, and `done` isn't
+    /// called.
     pub(crate) fn start(pipelines: &Arc<Pipelines>, done: impl FnOnce() + Send + 'static) -> Option<Self> {
         for _ in 0..FOREGROUND_PIPELINES {
             if !pipelines.open_next() {
@@ -297,7 +336,8 @@ impl Opener {
         if is_any_waiting && let Ok(opener) = Self::spawn(Arc::clone(pipelines), done) {
             return Some(opener);
         }
-        // Open the rest here if the OS can't create a thread, and wait for those that requests are opening.
+        // Either none is waiting, or the OS can't create a thread. So finish here, which includes waiting for
+        // the pipelines that requests are opening.
         pipelines.open_all();
         None
     }
@@ -315,11 +355,10 @@ impl Opener {
         Ok(Self { stop: Some(stop), thread: Some(thread) })
     }
 
-    /// Opens the waiting pipelines on several threads, until none is left or the sender of `stopped` is
-    /// dropped.
+    /// Runs `open_until_stopped` on `THREADS` threads, including this one. Then waits for the pipelines that
+    /// requests are still opening.
     fn open_rest(pipelines: &Pipelines, stopped: &Mutex<Receiver<()>>) {
-        let is_running = || lock(stopped).try_recv() == Err(TryRecvError::Empty);
-        let work = || while is_running() && pipelines.open_next() {};
+        let work = || Self::open_until_stopped(pipelines, stopped);
         thread::scope(|scope| {
             for _ in 1..THREADS {
                 // If the OS can't create a thread, the other threads do that thread's work.
@@ -328,6 +367,17 @@ impl Opener {
             work();
         });
         pipelines.unopened.wait_while(|claimed| !claimed.is_empty());
+    }
+
+    /// Opens one waiting pipeline after another, until none is left or the sender of `stopped` is dropped.
+    fn open_until_stopped(pipelines: &Pipelines, stopped: &Mutex<Receiver<()>>) {
+        let is_sender_alive = || lock(stopped).try_recv() == Err(TryRecvError::Empty);
+        while is_sender_alive() {
+            let was_any_waiting = pipelines.open_next();
+            if !was_any_waiting {
+                break;
+            }
+        }
     }
 }
 

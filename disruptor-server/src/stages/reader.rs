@@ -47,6 +47,16 @@ enum Found {
     Interrupted,
 }
 
+/// What the view's filters have decided about an event.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Verdict {
+    Passed,
+    /// A stage has filtered the event out, or has failed on it.
+    Dropped,
+    /// A filter was interrupted or must wait for memory, so the event has to be tried again.
+    Undecided,
+}
+
 // Released programs may rely on these. The `StopCheck` lacks them, but only reads whether to stop.
 impl UnwindSafe for Reader {}
 impl RefUnwindSafe for Reader {}
@@ -183,37 +193,44 @@ impl Reader {
         }
     }
 
-    /// Moves to the next event that passes.
+    /// Moves to the next event that passes. If an earlier call was interrupted in the filters, this begins
+    /// with the same event, which is still the consumer's current one.
     fn advance(&mut self) -> Result<Found, ConsumeError> {
         loop {
-            // An event whose filters were interrupted is still the consumer's current one, and is tried
-            // again.
-            if !self.is_undecided {
+            // Read until there is an event to decide on.
+            while !self.is_undecided {
                 if self.is_slice_over() {
                     return Ok(Found::Interrupted);
                 }
                 let Some(event) = self.consumer.try_next()? else { return Ok(Found::Nothing) };
-                if self.hides_service_entries && disruptor_service::is_internal(&event) {
-                    continue;
-                }
-                self.is_undecided = true;
+                let is_hidden = self.hides_service_entries && disruptor_service::is_internal(&event);
+                self.is_undecided = !is_hidden;
             }
-            let is_passed = match self.view.try_pass(&self.consumer.current()?) {
-                // `None` means that a filter must wait for memory.
-                None | Some(Passage::Interrupted) => return Ok(Found::Interrupted),
-                // The event passed when the stage handled it, but running the filter again exceeds the memory
-                // budget. Return an error rather than silently skip the event.
-                Some(Passage::TooLarge(stage, reason)) => {
-                    let error = io::Error::new(io::ErrorKind::OutOfMemory, reason);
-                    let path = PathBuf::from(self.view.name(stage));
-                    return Err(Error::Io { action: "apply the stage", path, error }.into());
-                }
-                Some(Passage::Stopped(_) | Passage::Failed(..)) => false,
-                Some(Passage::Passed) => true,
-            };
-            self.is_undecided = false;
-            if is_passed {
-                return Ok(Found::Event);
+            let verdict = self.filter_current_event()?;
+            self.is_undecided = verdict == Verdict::Undecided;
+            match verdict {
+                Verdict::Passed => return Ok(Found::Event),
+                Verdict::Undecided => return Ok(Found::Interrupted),
+                Verdict::Dropped => {}
+            }
+        }
+    }
+
+    /// Runs the consumer's current event through the view, without waiting for memory.
+    #[inline]
+    fn filter_current_event(&mut self) -> Result<Verdict, ConsumeError> {
+        let passage = self.view.try_pass(&self.consumer.current()?);
+        match passage {
+            Some(Passage::Passed) => Ok(Verdict::Passed),
+            Some(Passage::Stopped(_) | Passage::Failed(..)) => Ok(Verdict::Dropped),
+            // `None` means that a filter must wait for memory.
+            None | Some(Passage::Interrupted) => Ok(Verdict::Undecided),
+            // The event passed when the stage handled it, but running the filter again exceeds the memory
+            // budget. Return an error rather than silently skip the event.
+            Some(Passage::TooLarge(stage, reason)) => {
+                let error = io::Error::new(io::ErrorKind::OutOfMemory, reason);
+                let path = PathBuf::from(self.view.name(stage));
+                Err(Error::Io { action: "apply the stage", path, error }.into())
             }
         }
     }

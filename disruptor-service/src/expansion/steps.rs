@@ -64,23 +64,29 @@ pub fn wired<T>(steps: T) -> Result<T, Failure> {
     Ok(steps)
 }
 
-/// Reorders the cores in `list` from the order of the declaration to the order in which threads are launched.
+/// Returns the cores of the launched threads, given the `list` of cores for the declared threads.
 ///
-/// A service may split a declared thread into several launched threads, which share its core. `threads` has
-/// an item for each launched thread: the first stage of the declared thread that it belongs to.
+/// A service may split a declared thread into several launched threads, which share its core. `threads` names
+/// the declared thread of each launched one, by the index of its first stage. For example, the list `[4, 5]`
+/// and the threads `[0, 2, 0]` give `[4, 5, 4]`, if there is no shard.
 ///
 /// If `list` is too short, so is the result.
 pub fn cores<D: Declaration>(list: impl IntoIterator<Item = usize>, threads: &[usize]) -> Vec<usize> {
     let list: Vec<_> = list.into_iter().collect();
-    let workers = workers_of::<D>;
     let mut cores = Vec::new();
     for &first_stage in threads {
-        // `list` has one core for each declared thread, or one for each worker if the thread is a shard.
-        let earlier_threads = (0..first_stage).filter(|stage| threads.contains(stage));
-        let earlier_cores: usize = earlier_threads.map(workers).sum();
-        cores.extend(list.iter().skip(earlier_cores).take(workers(first_stage)).copied());
+        // A declared thread has one core, or one for each worker if it is a shard.
+        let count = workers_of::<D>(first_stage);
+        let start = cores_before::<D>(first_stage, threads);
+        cores.extend(list.iter().skip(start).take(count).copied());
     }
     cores
+}
+
+/// Returns how many cores go to the declared threads that begin before the stage `end`. `first_stages` has
+/// the first stage of each thread, and may repeat it.
+fn cores_before<D: Declaration>(end: usize, first_stages: &[usize]) -> usize {
+    (0..end).filter(|stage| first_stages.contains(stage)).map(workers_of::<D>).sum()
 }
 
 /// Turns a step into a stage of the ring, for which a slot counts as handled as soon as the step returns.

@@ -70,21 +70,23 @@ pub(super) fn recorded_outputs(
     let journal = disruptor_journal::Reader::open(stream.join("journal")).ok()?;
     let mut events = journal.replay(journal.first_sequence()).ok()?;
     let mut found = BTreeMap::<_, Vec<_>>::new();
-    // Retention removes the oldest outputs first. So the wanted outputs are complete if the stream still
-    // begins at 0, or still has the output of an earlier entry.
-    let mut is_complete = journal.first_sequence() == 0;
+    let begins_at_zero = journal.first_sequence() == 0;
+    let mut has_earlier_output = false;
     while let Some(stored) = events.next_event().ok()? {
         let event = Event::decode(stored.sequence, stored.bytes)?;
-        match parse_causation(&event).map(|cause| cause.sequence) {
-            Some(earlier) if earlier < entries.start => is_complete = true,
-            Some(entry) if entry < entries.end => {
-                found.entry(entry).or_default().push(event.payload().to_vec())
-            }
-            Some(_) => break,
-            None => {}
+        // An event without a cause is no output.
+        let Some(cause) = parse_causation(&event) else { continue };
+        if cause.sequence < entries.start {
+            has_earlier_output = true;
+        } else if cause.sequence < entries.end {
+            found.entry(cause.sequence).or_default().push(event.payload().to_vec());
+        } else {
+            // The outputs are in the order of their entries.
+            break;
         }
     }
-    if is_complete { Some(found) } else { None }
+    // Retention removes the oldest outputs first, so in either case it hasn't reached the wanted ones.
+    if begins_at_zero || has_earlier_output { Some(found) } else { None }
 }
 
 pub(super) fn unreadable(error: impl fmt::Display) -> Failure {

@@ -106,21 +106,34 @@ impl Hashes {
         (self.end() - self.recorded.max(self.first)) as usize
     }
 
-    /// Creates a record for at most this many unrecorded entries, and passes it to `write`. Returns what
-    /// `write` returns, which is false if the entries still need a record.
-    pub(crate) fn record(&mut self, entries: usize, write: impl FnOnce(Record<'_>) -> bool) -> bool {
+    /// Creates a record for the next entries that need one, at most `max_entries`, and passes it to `write`.
+    /// Returns whether `write` has written it. If not, the entries still need a record.
+    pub(crate) fn record(&mut self, max_entries: usize, write: impl FnOnce(Record<'_>) -> bool) -> bool {
         let from = self.recorded.max(self.first);
-        let values = self.values.range((from - self.first) as usize..).take(entries).copied();
-        let to = from + values.len() as Sequence;
-        let mut record = from.to_le_bytes().to_vec();
-        record.extend(combine(values.clone()).to_le_bytes());
-        record.extend(values.flat_map(|value| (value as u16).to_le_bytes()));
+        let to = from + self.unrecorded().min(max_entries) as Sequence;
+        let bytes = self.encode_record(from..to);
         let scheduled = Some(self.schedule_hash(from..to));
-        let is_written = write(Record { bytes: &record, scheduled });
+        let is_written = write(Record { bytes: &bytes, scheduled });
         if is_written {
             self.recorded = to;
         }
         is_written
+    }
+
+    /// Encodes the record of these entries: the first sequence, the combined hash, and the low 16 bits of
+    /// each entry's hash.
+    fn encode_record(&self, entries: Range<Sequence>) -> Vec<u8> {
+        let mut bytes = entries.start.to_le_bytes().to_vec();
+        let hashes = entries.map(|sequence| self.hash_of(sequence));
+        bytes.extend(combine(hashes.clone()).to_le_bytes());
+        bytes.extend(hashes.flat_map(|hash| (hash as u16).to_le_bytes()));
+        bytes
+    }
+
+    /// Returns this replica's hash of an entry, which must be in `first..end()`.
+    #[inline]
+    fn hash_of(&self, sequence: Sequence) -> u64 {
+        self.values[(sequence - self.first) as usize]
     }
 
     /// Compares the leader's `record`, which is in the log at `sequence`, with this replica's hashes, and
@@ -134,36 +147,61 @@ impl Hashes {
 
     /// Fails if this replica's hashes differ from the leader's, which are in the log at `logged_at`.
     fn compare(&self, logged_at: Sequence, leader: &LeaderHashes<'_>) -> Result<(), Failure> {
-        let LeaderHashes { from, to, combined, low_bits, scheduled } = *leader;
-        let own = |sequence: Sequence| self.values[(sequence - self.first) as usize];
+        self.compare_each_entry(leader)?;
+        // The other two hashes cover the whole record, so they need all of its entries.
+        let has_all_entries = self.first <= leader.from && leader.to <= self.end();
+        if has_all_entries {
+            self.compare_combined(leader)?;
+            self.compare_schedule(logged_at, leader)?;
+        }
+        Ok(())
+    }
+
+    /// Fails at the first entry whose hash differs from the leader's in its low 16 bits.
+    fn compare_each_entry(&self, leader: &LeaderHashes<'_>) -> Result<(), Failure> {
         // Compare only the entries for which this replica has hashes. If it started from a snapshot, it has
         // none for the entries before the snapshot.
-        let start = from.max(self.first);
-        let end = to.min(self.end());
+        let start = leader.from.max(self.first);
+        let end = leader.to.min(self.end());
         for sequence in start..end {
-            if (own(sequence) as u16).to_le_bytes() != low_bits[(sequence - from) as usize] {
+            let own_bits = (self.hash_of(sequence) as u16).to_le_bytes();
+            let leader_bits = leader.low_bits[(sequence - leader.from) as usize];
+            if own_bits != leader_bits {
                 return Err(diverged(sequence, "the reply or the outputs differ"));
             }
         }
-        // The other two hashes cover the whole record, so they need all of its entries.
-        if start != from || end != to {
-            return Ok(());
-        }
-        if combine((from..to).map(own)) != combined {
+        Ok(())
+    }
+
+    /// Fails if the combined hash of the record's entries differs from the leader's.
+    fn compare_combined(&self, leader: &LeaderHashes<'_>) -> Result<(), Failure> {
+        let LeaderHashes { from, to, .. } = *leader;
+        let own = combine((from..to).map(|sequence| self.hash_of(sequence)));
+        if own != leader.combined {
             return Err(diverged(from, &format!("a reply or an output before sequence {to} differs")));
         }
-        if from >= self.compares_schedule_from
-            && scheduled.is_some_and(|hash| hash != self.schedule_hash(from..to))
-        {
-            let reason = format!(
-                "from sequence {from} to {}, this build schedules or cancels other calls than the leader \
-                 did, or for other times, which would change the time of later calls; let such a change \
-                 depend on `context.version()`",
-                to - 1
-            );
-            return Err(Failure::new(FailureKind::Diverged, reason).at(logged_at));
-        }
         Ok(())
+    }
+
+    /// Fails if the record's entries have changed the scheduled calls in another way than on the leader.
+    fn compare_schedule(&self, logged_at: Sequence, leader: &LeaderHashes<'_>) -> Result<(), Failure> {
+        let LeaderHashes { from, to, .. } = *leader;
+        // Other stages than this build's have scheduled the calls of such early entries.
+        if from < self.compares_schedule_from {
+            return Ok(());
+        }
+        // The records of earlier releases lack this hash.
+        let Some(leader_hash) = leader.scheduled else { return Ok(()) };
+        if self.schedule_hash(from..to) == leader_hash {
+            return Ok(());
+        }
+        let reason = format!(
+            "from sequence {from} to {}, this build schedules or cancels other calls than the leader \
+             did, or for other times, which would change the time of later calls; let such a change \
+             depend on `context.version()`",
+            to - 1
+        );
+        Err(Failure::new(FailureKind::Diverged, reason).at(logged_at))
     }
 
     fn forget_before(&mut self, end: Sequence) {

@@ -266,20 +266,26 @@ pub(crate) struct Offer {
 /// `other_due` is when the first timer outside `calls` is due. Calls that are due later get no entry.
 pub(crate) fn entries(mut calls: Vec<DueCall>, other_due: u64, now: u64, max_calls: usize) -> Vec<OwnCall> {
     calls.sort_by_key(|call| call.due);
+    calls.retain(|call| call.due <= other_due);
     let mut calls = calls.into_iter().peekable();
     let mut entries = Vec::new();
-    while let Some(DueCall { due, timer, input }) = calls.next() {
-        if due > other_due || entries.len() == max_calls {
-            break;
-        }
-        // An entry's time fires the timers that are due by then. So stay before the next timer if possible,
-        // or that timer would fire ahead of this call.
-        let next_due = calls.peek().map_or(NEVER, |next| next.due).min(other_due);
-        let just_before_next = next_due.saturating_sub(1);
-        let time = now.min(just_before_next).max(due);
+    while entries.len() < max_calls
+        && let Some(call) = calls.next()
+    {
+        let next_timer_due = calls.peek().map_or(other_due, |next| next.due);
+        let time = entry_time(call.due, next_timer_due, now);
         // Every call but the first is tentative, because an earlier call may still cancel it.
-        let origin = Origin::Timer { timer, is_tentative: !entries.is_empty() };
-        entries.push(OwnCall { origin, time, input });
+        let origin = Origin::Timer { timer: call.timer, is_tentative: !entries.is_empty() };
+        entries.push(OwnCall { origin, time, input: call.input });
     }
     entries
+}
+
+/// Returns the time for the entry of a call: `now`, or just before the next timer if that is earlier, but
+/// never before the call is `due`.
+fn entry_time(due: u64, next_timer_due: u64, now: u64) -> u64 {
+    // An entry's time fires the timers that are due by then, and the next timer shouldn't fire ahead of this
+    // call.
+    let just_before_next = next_timer_due.saturating_sub(1);
+    now.min(just_before_next).max(due)
 }

@@ -53,6 +53,31 @@ enum Step {
     Learn { seed: Identity, cursor: u64 },
 }
 
+/// As much of the list of nodes as fits in one packet.
+struct ListPart {
+    encoded: Vec<u8>,
+    /// The key after which the following part begins, or 0 if there is no such part.
+    next_cursor: u64,
+}
+
+impl ListPart {
+    /// Encodes as many of the first `members` as fit in `room` bytes.
+    fn fill(members: &[&Member<Identity>], room: usize) -> Self {
+        let mut encoded = Vec::new();
+        let mut last_key = 0;
+        for member in members {
+            let length_before = encoded.len();
+            put_member(&mut encoded, member);
+            if encoded.len() > room {
+                encoded.truncate(length_before);
+                return Self { encoded, next_cursor: last_key };
+            }
+            last_key = member.id().key;
+        }
+        Self { encoded, next_cursor: 0 }
+    }
+}
+
 impl Node {
     /// Returns why the node has failed to join its cluster.
     pub(in crate::membership) fn problem(&self) -> Option<&Error> {
@@ -116,14 +141,25 @@ impl Node {
         let Some(attempt) = self.attempts.remove(&token) else { return };
         match &result {
             Ok(()) => self.problem = None,
-            // Keep a rejection, which is more informative than a timeout.
-            Err(Error::NoAnswer { .. }) if self.problem.is_some() => {}
-            Err(error) if self.is_searching() => self.problem = Some(error.clone()),
-            Err(_) => {}
+            Err(error) => self.note_failed_attempt(error),
         }
+        // Only an attempt without a deadline has a waiting caller.
         if attempt.until.is_none() {
             self.results.insert(token, result);
         }
+    }
+
+    /// Makes an attempt's error the node's problem, if the node is still searching for other nodes.
+    fn note_failed_attempt(&mut self, error: &Error) {
+        if !self.is_searching() {
+            return;
+        }
+        // A timeout replaces no earlier problem, because that may be a rejection, which is more informative.
+        let is_timeout = matches!(error, Error::NoAnswer { .. });
+        if is_timeout && self.problem.is_some() {
+            return;
+        }
+        self.problem = Some(error.clone());
     }
 
     /// Retries unanswered requests, and does the periodic work that is due: it searches for other nodes,
@@ -206,7 +242,7 @@ impl Node {
         }
     }
 
-    /// Sends an attempt's next request, or times it out.
+    /// Takes an attempt's next step, which is usually to send a request, or times the attempt out.
     fn continue_attempt(&mut self, token: u64) {
         let Some(attempt) = self.attempts.get_mut(&token) else { return };
         if attempt.until.is_some_and(|until| until <= self.now) {
@@ -219,14 +255,15 @@ impl Node {
                 let address = attempt.address;
                 self.send_hello(token, address);
             }
-            Step::Check { seed, namesake, checks } => {
-                // The node with the same name hasn't responded, so its entry is taken to be this node's own,
-                // from before a restart.
-                if *checks == NAME_CHECKS {
-                    let seed = seed.clone();
-                    let generation = namesake.generation;
-                    return self.enter(token, seed, Some(generation));
-                }
+            // The node with the same name has responded to none of the hellos, so its entry is taken to be
+            // this node's own, from before a restart.
+            Step::Check { seed, namesake, checks: NAME_CHECKS } => {
+                let seed = seed.clone();
+                let generation = namesake.generation;
+                self.enter(token, seed, Some(generation));
+            }
+            // Ask the node with the same name whether it is still running.
+            Step::Check { namesake, checks, .. } => {
                 *checks += 1;
                 let address = namesake.address;
                 self.send_hello(token, address);
@@ -255,69 +292,89 @@ impl Node {
     /// includes that member, so that the sender can check whether its name is taken.
     pub(super) fn take_hello(&mut self, head: &Head, content: &[u8]) -> Result<(), Refused> {
         let hello = Greeting::read(content)?;
-        let own = self.identity();
-        if head.from == own.session {
-            // One of the seeds is this node.
+        if head.from == self.identity().session {
+            // One of the seeds is this node, so it has greeted itself.
             self.end(hello.token, Ok(()));
             return Ok(());
         }
-        let has_same_name = hello.node.key == own.key;
-        // Don't respond if this node has left, or hasn't established its right to its name. A response would
-        // tell the sender that the name is taken.
-        if matches!(self.standing, Standing::Refused | Standing::Left)
-            || (self.standing == Standing::Dropped && has_same_name)
-        {
-            return Ok(());
+        if self.may_welcome(&hello.node) {
+            let welcome = self.greeting(hello.token, self.namesake_of(&hello.node));
+            // Respond to the address in the authenticated payload. The UDP source address could be spoofed.
+            self.send(Kind::Welcome, hello.node.session, hello.node.address, &welcome);
         }
-        let namesake = self.known().find(|member| member.id().key == hello.node.key);
-        let namesake = namesake.map(|member| Namesake {
-            node: member.id().clone(),
-            is_active: member.state() != foca::State::Down,
-        });
-        let welcome = self.greeting(hello.token, namesake);
-        // Respond to the address in the authenticated payload. The UDP source address could be spoofed.
-        self.send(Kind::Welcome, hello.node.session, hello.node.address, &welcome);
         Ok(())
     }
 
-    /// Handles the response to a hello. The attempt fails if the two nodes are incompatible or have the same
-    /// name. Otherwise this node enters the cluster, after checking on any other node with its name.
+    /// Whether this node responds to a hello from `sender`.
+    fn may_welcome(&self, sender: &Identity) -> bool {
+        // A response tells a sender with the same name that the name is taken. Only a member has established
+        // its right to the name.
+        let has_same_name = sender.key == self.identity().key;
+        match self.standing {
+            Standing::Member => true,
+            Standing::Dropped => !has_same_name,
+            Standing::Refused | Standing::Left => false,
+        }
+    }
+
+    /// Returns the member that this node knows under the name of `node`, if any.
+    fn namesake_of(&self, node: &Identity) -> Option<Namesake> {
+        let member = self.known().find(|member| member.id().key == node.key)?;
+        Some(Namesake { node: member.id().clone(), is_active: member.state() != foca::State::Down })
+    }
+
+    /// Handles the response to a hello. The attempt fails if the two nodes have the same name or are
+    /// incompatible, and otherwise goes on.
     pub(super) fn take_welcome(&mut self, content: &[u8]) -> Result<(), Refused> {
         let welcome = Greeting::read(content)?;
         let Some(attempt) = self.attempts.get(&welcome.token) else { return Ok(()) };
-        let own = self.identity();
-        if welcome.node.key == own.key {
-            if !self.keeps_name(&welcome.node) {
-                self.standing = Standing::Refused;
-            }
-            let error = Error::NameTaken { name: self.settings.name.clone(), address: welcome.node.address };
-            self.end(welcome.token, Err(error));
+        let has_same_name = welcome.node.key == self.identity().key;
+        if has_same_name {
+            self.end_with_name_taken(welcome.token, &welcome.node);
             return Ok(());
         }
-        if !matches!(attempt.step, Step::Greet) {
+        let is_already_welcomed = !matches!(attempt.step, Step::Greet);
+        if is_already_welcomed {
             return Ok(());
         }
-        if let Err(error) = self.check_compatible(&welcome, attempt.address) {
-            self.end(welcome.token, Err(error));
-            return Ok(());
-        }
-        match welcome.namesake {
-            // Another process with this name may be running at another address, so ask there first.
-            Some(Namesake { node: namesake, is_active: true })
-                if namesake.session != own.session && namesake.address != own.address =>
-            {
-                let step = Step::Check { seed: welcome.node, namesake, checks: 0 };
-                self.attempts.get_mut(&welcome.token).expect("it is there").step = step;
-                self.continue_attempt(welcome.token);
-            }
-            // The cluster knows an earlier process with this name, or has declared this one down. This node's
-            // identity must be newer than that entry.
-            Some(Namesake { node: namesake, is_active }) if namesake.session != own.session || !is_active => {
-                self.enter(welcome.token, welcome.node, Some(namesake.generation));
-            }
-            _ => self.enter(welcome.token, welcome.node, None),
+        match self.check_compatible(&welcome, attempt.address) {
+            Ok(()) => self.enter_or_check_name(welcome),
+            Err(error) => self.end(welcome.token, Err(error)),
         }
         Ok(())
+    }
+
+    /// Fails an attempt, because the running node `namesake` has this node's name. Unless this node keeps the
+    /// name, it counts as refused from now on.
+    fn end_with_name_taken(&mut self, token: u64, namesake: &Identity) {
+        if !self.keeps_name(namesake) {
+            self.standing = Standing::Refused;
+        }
+        let error = Error::NameTaken { name: self.settings.name.clone(), address: namesake.address };
+        self.end(token, Err(error));
+    }
+
+    /// Enters the cluster of the node that has sent the welcome. If that node knows another process with this
+    /// node's name that may still be running, this begins to check on that process instead.
+    fn enter_or_check_name(&mut self, welcome: Greeting) {
+        let Greeting { token, node: seed, namesake, .. } = welcome;
+        let Some(Namesake { node: namesake, is_active }) = namesake else {
+            return self.enter(token, seed, None);
+        };
+        let own = self.identity();
+        if is_active && namesake.session == own.session {
+            // The entry stands for this very process.
+            self.enter(token, seed, None);
+        } else if is_active && namesake.address != own.address {
+            // Another process with this name may be running at that address, so ask there first.
+            let step = Step::Check { seed, namesake, checks: 0 };
+            self.attempts.get_mut(&token).expect("it is there").step = step;
+            self.continue_attempt(token);
+        } else {
+            // The cluster knows an earlier process with this name, or has declared this one down. This node's
+            // identity must be newer than that entry.
+            self.enter(token, seed, Some(namesake.generation));
+        }
     }
 
     /// Whether this node keeps its name, although a running node has the same one.
@@ -341,30 +398,42 @@ impl Node {
         Ok(())
     }
 
-    /// Announces this node to the member `seed`, and begins to copy that member's list of nodes. `known` is
-    /// the generation that the cluster has recorded for this node's name, if any. This node takes a new
-    /// identity if its own isn't newer than that, or if it isn't a member now.
-    fn enter(&mut self, token: u64, seed: Identity, known: Option<u64>) {
-        let is_outdated = known.is_some_and(|generation| generation >= self.identity().generation);
-        if is_outdated || self.standing != Standing::Member {
-            let identity = self.identity().after(known.unwrap_or(0));
-            let _ = self.swim.change_identity(identity, &mut self.effects);
-            self.standing = Standing::Member;
+    /// Enters the cluster through the member `seed`, and begins to copy that member's list of nodes.
+    /// `recorded` is the generation that the cluster has for this node's name, if any.
+    fn enter(&mut self, token: u64, seed: Identity, recorded: Option<u64>) {
+        self.become_member(recorded);
+        self.announce_to(&seed);
+        let attempt = self.attempts.get_mut(&token).expect("only living attempts enter");
+        attempt.step = Step::Learn { seed, cursor: 0 };
+        self.continue_attempt(token);
+    }
+
+    /// Makes this node a member whose generation is above the `recorded` one. Unless it is that already, it
+    /// takes a new identity.
+    fn become_member(&mut self, recorded: Option<u64>) {
+        let is_newer = recorded.is_none_or(|generation| self.identity().generation > generation);
+        if is_newer && self.standing == Standing::Member {
+            return;
         }
-        // Two seeds that have just started may not know each other, so a further seed is broadcast.
+        let identity = self.identity().after(recorded.unwrap_or(0));
+        let _ = self.swim.change_identity(identity, &mut self.effects);
+        self.standing = Standing::Member;
+    }
+
+    /// Adds `seed` to the members that this node knows, and announces this node to it.
+    fn announce_to(&mut self, seed: &Identity) {
+        // Two seeds that have just started may not know each other. So if this node knows members already,
+        // they are told of this seed.
         let broadcast = self.swim.num_members() > 0;
         // These calls fail only if a packet can't hold two identities, which the minimum packet size rules
         // out.
         let _ = self.swim.apply_many([Member::alive(seed.clone())].into_iter(), broadcast, &mut self.effects);
         let _ = self.swim.announce(seed.clone(), &mut self.effects);
         self.settle();
-        self.attempts.get_mut(&token).expect("only living attempts enter").step =
-            Step::Learn { seed, cursor: 0 };
-        self.continue_attempt(token);
     }
 
-    /// Sends the next part of the list of nodes, in the order of their keys. The part begins with the token
-    /// and the cursor for the following part, which is 0 if there is none.
+    /// Responds to a request for a part of the list of nodes. The response has the request's token, the
+    /// cursor for the following part, and the nodes.
     pub(super) fn take_ask_members(
         &mut self,
         head: &Head,
@@ -373,27 +442,21 @@ impl Node {
     ) -> Result<(), Refused> {
         let token = content.try_get_u64()?;
         let cursor = content.try_get_u64()?;
-        let own = Member::alive(self.identity().clone());
-        let members = self.known().chain([&own]);
-        let mut members: Vec<_> = members.filter(|member| member.id().key > cursor).collect();
-        members.sort_unstable_by_key(|member| member.id().key);
-        let room = self.settings.packet_size - OVERHEAD_BYTES - PART_HEAD_BYTES;
-        let mut list = Vec::new();
-        let mut last_key: u64 = 0;
-        for member in &members {
-            let before = list.len();
-            put_member(&mut list, member);
-            if list.len() > room {
-                list.truncate(before);
-                break;
-            }
-            last_key = member.id().key;
-        }
-        let is_last_part = members.last().is_none_or(|last| last.id().key == last_key);
-        let next_cursor = if is_last_part { 0 } else { last_key };
-        let part = [&token.to_be_bytes(), &next_cursor.to_be_bytes(), &list[..]].concat();
-        self.send(Kind::Members, head.from, source, &part);
+        let ListPart { encoded, next_cursor } = self.list_part_after(cursor);
+        let response = [&token.to_be_bytes(), &next_cursor.to_be_bytes(), &encoded[..]].concat();
+        self.send(Kind::Members, head.from, source, &response);
         Ok(())
+    }
+
+    /// Returns the part of the list of nodes that begins after the key `cursor`. The list includes this node,
+    /// and is in the order of the keys.
+    fn list_part_after(&self, cursor: u64) -> ListPart {
+        let own = Member::alive(self.identity().clone());
+        let all = self.known().chain([&own]);
+        let mut rest: Vec<_> = all.filter(|member| member.id().key > cursor).collect();
+        rest.sort_unstable_by_key(|member| member.id().key);
+        let room = self.settings.packet_size - OVERHEAD_BYTES - PART_HEAD_BYTES;
+        ListPart::fill(&rest, room)
     }
 
     /// Applies a part of another node's member list, and requests the next part, or ends the attempt.

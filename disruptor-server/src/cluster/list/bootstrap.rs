@@ -44,38 +44,63 @@ pub(in crate::cluster) struct Bootstrap {
     majority: Option<usize>,
 }
 
+/// Whether a member has begun to announce its replicas, and has had the time to finish.
+fn has_announced_replicas(member: &Member) -> bool {
+    // A member's version arrives with the first chunk of its pipeline list.
+    let has_begun = !member.version.is_empty();
+    let may_send_more = member.since.elapsed().is_ok_and(|elapsed| elapsed < ANNOUNCEMENT_DELAY);
+    has_begun && !may_send_more
+}
+
+/// Returns the refusal to create a pipeline whose data `peer` has.
+fn refusal_for_data_on(peer: &str, definition: &Definition) -> Refusal {
+    if definition.service.is_some() {
+        let text = format!("`{peer}` has the service's data, and is about to replicate it");
+        return Refusal::Later(Problem::new(text));
+    }
+    let name = &definition.name;
+    let help = format!("run `disruptor cluster replicate {name}` against that server, or delete it there");
+    Refusal::Conflict(Problem::new(format!("`{peer}` has a local pipeline `{name}`")).help(help))
+}
+
 impl Cluster {
-    /// Counts this server and the others that have announced their replicas by gossip, and returns the
-    /// highest count so far. While a configured service waits to be created on NATS, this also stores how
-    /// many servers are a majority, which may block on DNS.
+    /// Updates the counts in `Bootstrap`, and returns the highest number of servers heard from so far. This
+    /// may block on DNS.
     pub(super) fn count_servers(&self) -> usize {
-        let has_announced = |it: &&Member| {
-            // A member's version arrives with the first chunk of its pipeline list.
-            let has_begun = !it.version.is_empty();
-            let may_send_more = it.since.elapsed().is_ok_and(|elapsed| elapsed < ANNOUNCEMENT_DELAY);
-            it.name != self.node() && it.is_active() && has_begun && !may_send_more
-        };
-        let heard = 1 + self.membership.members().iter().filter(has_announced).count();
-        let wants_service = !self.is_raft() && lock(&self.state).wanted.iter().any(|it| it.service.is_some());
+        let heard = self.servers_heard_now();
         // Resolve the seeds before taking the lock.
-        let majority = if wants_service { Some(self.majority_of_seeds()) } else { None };
+        let majority = if self.wants_service_on_nats() { Some(self.majority_of_seeds()) } else { None };
         let bootstrap = &mut lock(&self.state).bootstrap;
-        bootstrap.majority = majority.or(bootstrap.majority);
+        if majority.is_some() {
+            bootstrap.majority = majority;
+        }
         bootstrap.heard = bootstrap.heard.max(heard);
         bootstrap.heard
+    }
+
+    /// Counts this server, and the other active ones that have announced their replicas by gossip.
+    fn servers_heard_now(&self) -> usize {
+        let members = self.membership.members();
+        let others = members.iter().filter(|it| it.name != self.node() && it.is_active());
+        1 + others.filter(|it| has_announced_replicas(it)).count()
+    }
+
+    /// Whether a service from the configuration waits to be created on NATS.
+    fn wants_service_on_nats(&self) -> bool {
+        !self.is_raft() && lock(&self.state).wanted.iter().any(|it| it.service.is_some())
     }
 
     /// Returns how many servers are a majority of this one and its seeds. The seeds may include this server.
     fn majority_of_seeds(&self) -> usize {
         let own = self.membership.address();
-        let is_other = |seed: &&String| !seed.to_socket_addrs().is_ok_and(|mut all| all.any(|it| it == own));
-        let servers = 1 + self.settings.seeds.iter().filter(is_other).collect::<BTreeSet<_>>().len();
+        let is_own = |seed: &str| seed.to_socket_addrs().is_ok_and(|mut all| all.any(|it| it == own));
+        let other_seeds: BTreeSet<_> = self.settings.seeds.iter().filter(|seed| !is_own(seed)).collect();
+        let servers = 1 + other_seeds.len();
         servers / 2 + 1
     }
 
     /// Fails if another server may already have the pipeline's data, because creating the pipeline would then
-    /// start a second history. On Raft, this asks the peers. On NATS, this server must have heard from enough
-    /// servers, and then asks them about a service or a pipeline from the configuration.
+    /// start a second history.
     pub(super) fn ensure_bootstrapped(
         &self,
         definition: &Definition,
@@ -86,32 +111,60 @@ impl Cluster {
         if self.is_raft() {
             return self.ask_raft_peers(definition, creator);
         }
-        let Bootstrap { heard, majority, .. } = lock(&self.state).bootstrap;
-        let is_service = definition.service.is_some();
-        let all_servers = self.settings.seeds.len() + 1;
-        // Released versions let the first server create ordinary pipelines alone, and deployments rely on it.
-        let expected_by_default = if is_service { majority.unwrap_or(all_servers) } else { 1 };
-        let expected = self.options.bootstrap_expect.unwrap_or(expected_by_default);
-        tracing::debug!(pipeline = definition.name, heard, expected, "counted the servers before a creation");
-        // This server counts even before the first round has counted it.
-        if heard.max(1) < expected {
-            let text = format!(
-                "this server creates the pipeline only after {expected} servers have joined the cluster, \
-                 because another server may already have the pipeline"
-            );
-            let help =
-                "start the other servers, or lower `server.cluster.bootstrap_expect` if no server has data";
-            return Err(Refusal::Later(Problem::new(text).help(help)));
-        }
+        self.ensure_enough_servers_heard(definition)?;
         // Released versions let an operator create an ordinary pipeline beside a local one.
-        let must_ask = is_service || creator == Creator::Configuration;
-        if must_ask { self.ask_members(definition) } else { Ok(()) }
+        if creator == Creator::Operator && definition.service.is_none() {
+            return Ok(());
+        }
+        self.ask_members(definition)
     }
 
-    /// Fails if a peer has the pipeline's data, or if a peer that may have it doesn't respond. A pipeline
-    /// from the configuration needs an answer from every voter and every connected server. An operator's
-    /// needs one only from the connected servers that aren't known to be down.
+    /// On NATS, fails until this server has heard from enough servers to create the pipeline.
+    fn ensure_enough_servers_heard(&self, definition: &Definition) -> Result<(), Refusal> {
+        let Bootstrap { heard, majority, .. } = lock(&self.state).bootstrap;
+        let all_servers = self.settings.seeds.len() + 1;
+        let expected = match self.options.bootstrap_expect {
+            Some(configured) => configured,
+            None if definition.service.is_some() => majority.unwrap_or(all_servers),
+            // Released versions let the first server create ordinary pipelines alone, and deployments rely on
+            // it.
+            None => 1,
+        };
+        tracing::debug!(pipeline = definition.name, heard, expected, "counted the servers before a creation");
+        // `heard` is 0 until `count_servers` has run, but this server always counts.
+        if heard.max(1) >= expected {
+            return Ok(());
+        }
+        let text = format!(
+            "this server creates the pipeline only after {expected} servers have joined the cluster, \
+             because another server may already have the pipeline"
+        );
+        let help =
+            "start the other servers, or lower `server.cluster.bootstrap_expect` if no server has data";
+        Err(Refusal::Later(Problem::new(text).help(help)))
+    }
+
+    /// Fails if a peer has the pipeline's data, or doesn't respond. Only an operator's request passes over a
+    /// silent peer, and only if that peer is known to be down.
     fn ask_raft_peers(&self, definition: &Definition, creator: Creator) -> Result<(), Refusal> {
+        let peers = self.raft_peers_to_ask(creator)?;
+        for peer in peers.iter().filter(|peer| *peer != self.node()) {
+            let has_answered = self.ask_peer(peer, definition)?;
+            tracing::debug!(pipeline = definition.name, peer, has_answered, "asked a peer before a creation");
+            if has_answered || (creator == Creator::Operator && self.has_lost(peer)) {
+                continue;
+            }
+            let text = format!("`{peer}` doesn't respond, and may have this pipeline's data");
+            let help = "start that server; if it is down and has none, create the pipeline with `disruptor \
+                        pipeline apply`";
+            return Err(Refusal::Later(Problem::new(text).help(help)));
+        }
+        Ok(())
+    }
+
+    /// Returns the connected servers. For a pipeline from the configuration, this adds every voter, and fails
+    /// if the voters aren't known yet.
+    fn raft_peers_to_ask(&self, creator: Creator) -> Result<BTreeSet<String>, Refusal> {
         let voters = self.backend().list_details().map(|it| it.voters).unwrap_or_default();
         let mut peers = BTreeSet::from_iter(self.backend().connected_nodes());
         if creator == Creator::Configuration {
@@ -120,18 +173,7 @@ impl Cluster {
             }
             peers.extend(voters);
         }
-        for peer in peers.iter().filter(|peer| *peer != self.node()) {
-            let has_answered = self.ask_peer(peer, definition)?;
-            tracing::debug!(pipeline = definition.name, peer, has_answered, "asked a peer before a creation");
-            let may_pass_over = || creator == Creator::Operator && self.has_lost(peer);
-            if !has_answered && !may_pass_over() {
-                let text = format!("`{peer}` doesn't respond, and may have this pipeline's data");
-                let help = "start that server; if it is down and has none, create the pipeline with `disruptor \
-                            pipeline apply`";
-                return Err(Refusal::Later(Problem::new(text).help(help)));
-            }
-        }
-        Ok(())
+        Ok(peers)
     }
 
     /// On NATS, asks each active server that gossip knows, and fails if one has the pipeline's data. Silence
@@ -144,43 +186,45 @@ impl Cluster {
         Ok(())
     }
 
-    /// Asks `peer` whether it has a pipeline with this name that is local or still being converted, and fails
-    /// if it has. Otherwise returns true if the peer has answered, and false if it hasn't.
+    /// Fails if `peer` says that it has the pipeline's data, in a pipeline that is local or still being
+    /// converted to a replicated one. Otherwise returns whether the peer has answered.
     fn ask_peer(&self, peer: &str, definition: &Definition) -> Result<bool, Refusal> {
-        let name = &definition.name;
-        let request = [&[wire::HAS_PIPELINE], name.as_bytes()].concat();
-        match self.backend().request(peer, request, PEER_TIMEOUT).ok().flatten().as_deref() {
-            Some([1]) if definition.service.is_some() => {
-                let text = format!("`{peer}` has the service's data, and is about to replicate it");
-                Err(Refusal::Later(Problem::new(text)))
-            }
-            Some([1]) => {
-                let help = format!(
-                    "run `disruptor cluster replicate {name}` against that server, or delete it there"
-                );
-                Err(Refusal::Conflict(
-                    Problem::new(format!("`{peer}` has a local pipeline `{name}`")).help(help),
-                ))
-            }
+        let request = [&[wire::HAS_PIPELINE], definition.name.as_bytes()].concat();
+        let response = self.backend().request(peer, request, PEER_TIMEOUT).ok().flatten();
+        // The response comes from the peer's `share_has_pipeline`, in which 1 means yes.
+        match response.as_deref() {
+            Some([1]) => Err(refusal_for_data_on(peer, definition)),
             None | Some([]) => Ok(false),
             Some(_) => Ok(true),
         }
     }
 
-    /// Tells another server whether this one has a pipeline with this name that is local, or is still being
-    /// converted.
+    /// Returns the response to another server's `ask_peer`: 1 if this server has the pipeline's data, and
+    /// otherwise 0.
     pub(in crate::cluster) fn share_has_pipeline(&self, name: &[u8]) -> Vec<u8> {
+        let Ok(name) = str::from_utf8(name) else { return vec![0] };
         // The name becomes a path, which must not leave the data directory.
-        let Some(name) = str::from_utf8(name).ok().filter(|name| !name.contains(['/', '.'])) else {
+        if name.contains(['/', '.']) {
             return vec![0];
-        };
-        // A conversion registers the replica, and then marks the directory. One that fails undoes both, and
-        // may do that between two of these checks, so `has_local` is checked again at the end.
-        let is_converting = |record: Option<Record>| record.is_some_and(|it| it.is_converting);
-        let has_data = self.has_local(name)
-            || is_converting(self.record(name))
-            || is_converting(Record::stored(&self.pipelines.directory().join(name)))
-            || self.has_local(name);
-        vec![has_data.into()]
+        }
+        vec![u8::from(self.has_local_or_converting(name))]
+    }
+
+    /// Whether this server has a pipeline with this name that is local, or is still being converted to a
+    /// replicated one.
+    fn has_local_or_converting(&self, name: &str) -> bool {
+        if self.has_local(name) {
+            return true;
+        }
+        // A conversion registers its record in memory, and then writes it to the pipeline's directory.
+        if self.record(name).is_some_and(|it| it.is_converting) {
+            return true;
+        }
+        if Record::stored(&self.pipelines.directory().join(name)).is_some_and(|it| it.is_converting) {
+            return true;
+        }
+        // A conversion that fails undoes both, and may have done so since the first check. The pipeline is
+        // then local again.
+        self.has_local(name)
     }
 }

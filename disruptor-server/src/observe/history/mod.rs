@@ -14,6 +14,7 @@ mod store;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use disruptor_api::{GroupStatus, StageStatus};
 use disruptor_engine::Latency;
 use disruptor_engine::supervise::LatencyHistogram;
 
@@ -67,69 +68,98 @@ struct Counters {
     failures: u64,
 }
 
+/// How a sample becomes a point.
+#[derive(Clone, Copy)]
+struct Sampling {
+    /// The step that gets the point.
+    step: u64,
+    /// The time over which the counters have grown since the last sample.
+    seconds: f64,
+    /// Whether a track's first sample is only the baseline for the next one, and gives no point. Otherwise
+    /// the counters are taken to have started at zero.
+    needs_baseline: bool,
+}
+
 impl Track {
-    /// Adds a point to the hourly series. Whenever a step of the daily series is complete, its points are
-    /// merged into one point of that series.
+    /// Adds a point to the hourly series, and brings the daily series up to date.
     fn put(&mut self, step: u64, point: Option<Point>) {
         self.hour.put(step, point, HOUR_POINTS);
-        let merged = step / MERGED_POINTS;
-        if merged != self.day.end() {
-            let end = merged * MERGED_POINTS;
-            self.day.put(merged, Point::merge(self.hour.window(end + 1 - MERGED_POINTS..=end)), DAY_POINTS);
+        // A step of the daily series spans `MERGED_POINTS` steps of the hourly one.
+        let last_complete_day_step = step / MERGED_POINTS;
+        if last_complete_day_step != self.day.end() {
+            self.merge_into_day(last_complete_day_step);
         }
     }
 
-    /// Adds `point` at `step`, after filling in its rate and its failures. Both come from the growth of the
-    /// counters `now` in the `seconds` since the last sample.
-    ///
-    /// If the track has no earlier sample, the counters are taken to have started at zero. With
-    /// `needs_baseline`, `now` only becomes the baseline instead, and the step gets no data.
-    fn record(&mut self, step: u64, seconds: f64, now: Counters, point: Point, needs_baseline: bool) {
-        let last = self.last.replace(now);
-        if last.is_none() && needs_baseline {
-            self.put(step, None);
-            return;
-        }
-        let last = last.unwrap_or_default();
-        let rate = rounded(now.events.saturating_sub(last.events) as f64 / seconds);
+    /// Adds the daily series' point for `day_step`, by merging the points of the hourly series that it spans.
+    fn merge_into_day(&mut self, day_step: u64) {
+        let last = day_step * MERGED_POINTS;
+        let first = last + 1 - MERGED_POINTS;
+        let merged = Point::merge(self.hour.window(first..=last));
+        self.day.put(day_step, merged, DAY_POINTS);
+    }
+
+    /// Adds `point`, after filling in its rate and its failures from how much the counters have grown since
+    /// the last sample.
+    fn record(&mut self, sampling: Sampling, counters: Counters, point: Point) {
+        let last = match self.last.replace(counters) {
+            Some(last) => last,
+            None if sampling.needs_baseline => return self.put(sampling.step, None),
+            None => Counters::default(),
+        };
+        let new_events = counters.events.saturating_sub(last.events);
+        let rate = rounded(new_events as f64 / sampling.seconds);
         // If the counter has decreased, the stage was restarted and has counted from 0 again.
-        let failed = now.failures.checked_sub(last.failures).unwrap_or(now.failures) as f32;
-        self.put(step, Some(Point { rate, failed, ..point }));
+        let failed = counters.failures.checked_sub(last.failures).unwrap_or(counters.failures) as f32;
+        self.put(sampling.step, Some(Point { rate, failed, ..point }));
+    }
+
+    /// Adds a group's point.
+    fn record_group(&mut self, sampling: Sampling, group: &GroupStatus) {
+        let point = Point { backlog: rounded(group.waiting as f64), ..Point::default() };
+        let counters = Counters { events: group.acknowledged, failures: group.dead };
+        // A group's counts survive restarts and failovers, so its first sample is only a baseline.
+        self.record(Sampling { needs_baseline: true, ..sampling }, counters, point);
+    }
+
+    /// Adds a stage's point. `latencies` has all of the stage's latencies so far, if they are measured.
+    fn record_stage(
+        &mut self,
+        sampling: Sampling,
+        stage: &StageStatus,
+        latencies: Option<&LatencyHistogram>,
+    ) {
+        let mut point = Point { backlog: rounded(stage.waiting as f64), ..Point::default() };
+        if let Some(latencies) = latencies.filter(|it| it.count() > 0) {
+            // The point covers only the latencies since the last sample.
+            let at_last_sample = self.latencies.replace(latencies.clone()).unwrap_or_default();
+            let Latency { p50, p99, .. } = latencies.since(&at_last_sample).summary().unwrap_or_default();
+            point.p50 = rounded(p50.as_secs_f64());
+            point.p99 = rounded(p99.as_secs_f64());
+        }
+        let counters = Counters { events: stage.position, failures: stage.failed };
+        self.record(sampling, counters, point);
     }
 }
 
 impl Tracks {
     /// Adds a point for publishing, for each group and for each stage, and drops the tracks of those that no
-    /// longer exist. The other arguments are as in `Track::record`.
-    fn record(&mut self, step: u64, seconds: f64, sample: &Sample, needs_baseline: bool) {
+    /// longer exist.
+    fn record(&mut self, sampling: Sampling, sample: &Sample) {
         let status = &sample.status;
         let published = Counters { events: status.events, failures: 0 };
-        self.published.record(step, seconds, published, Point::default(), needs_baseline);
+        self.published.record(sampling, published, Point::default());
 
         let groups: BTreeMap<_, _> = status.groups.iter().map(|it| (it.stage_name(), it)).collect();
         let is_stage = |name: &String| status.stages.iter().any(|stage| stage.name == *name);
         self.stages.retain(|name, _| groups.contains_key(name) || is_stage(name));
 
-        // A group's counts survive restarts and failovers, so its first sample is only a baseline.
-        let group_needs_baseline = true;
         for (name, group) in groups {
-            let track = self.stages.entry(name).or_default();
-            let point = Point { backlog: rounded(group.waiting as f64), ..Point::default() };
-            let counters = Counters { events: group.acknowledged, failures: group.dead };
-            track.record(step, seconds, counters, point, group_needs_baseline);
+            self.stages.entry(name).or_default().record_group(sampling, group);
         }
-
         for (stage, details) in sample.stages() {
             let track = self.stages.entry(stage.name.clone()).or_default();
-            let mut point = Point { backlog: rounded(stage.waiting as f64), ..Point::default() };
-            if let Some(histogram) = details.histogram().filter(|histogram| histogram.count() > 0) {
-                let before = track.latencies.replace(histogram.clone()).unwrap_or_default();
-                let Latency { p50, p99, .. } = histogram.since(&before).summary().unwrap_or_default();
-                point.p50 = rounded(p50.as_secs_f64());
-                point.p99 = rounded(p99.as_secs_f64());
-            }
-            let counters = Counters { events: stage.position, failures: stage.failed };
-            track.record(step, seconds, counters, point, needs_baseline);
+            track.record_stage(sampling, stage, details.histogram());
         }
     }
 }
@@ -153,17 +183,18 @@ impl History {
         let step = Self::step(now);
         // The first interval after a start is shorter than a step, but its point stands for a whole step.
         let seconds = elapsed.as_secs_f64().max(STEP_SECONDS as f64);
-        let is_first = !self.has_looked;
+        let is_first_call = !self.has_looked;
         self.has_looked = true;
         self.now = step;
         let names: BTreeSet<_> = samples.iter().map(|sample| &sample.status.name).collect();
         self.pipelines.retain(|name, _| names.contains(name));
         for sample in samples.iter().filter(|sample| !sample.is_closed) {
-            // A new served pipeline counts from zero, so all its events belong to this step. An embedded
-            // source may have run for a long time already, so its first sample only sets the baseline.
-            let needs_baseline = is_first || !sample.status.source.is_served();
+            // A served pipeline that is new since the last call counts from zero, so all its events belong to
+            // this step. An embedded source, or any source at the first call, may have run for a long time.
+            let may_have_older_events = is_first_call || !sample.status.source.is_served();
+            let sampling = Sampling { step, seconds, needs_baseline: may_have_older_events };
             let tracks = self.pipelines.entry(sample.status.name.clone()).or_default();
-            tracks.record(step, seconds, sample, needs_baseline);
+            tracks.record(sampling, sample);
         }
     }
 }

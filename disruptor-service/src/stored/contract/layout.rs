@@ -1,6 +1,6 @@
 //! The order and the kinds of a type's parts, on which the binary codec depends.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -20,46 +20,78 @@ const WIDTHS: [[&str; 4]; 2] = [["u16", "u32", "u64", "u128"], ["i16", "i32", "i
 #[serde(transparent)]
 pub struct Layout(BTreeMap<String, Vec<String>>);
 
+/// What a layout says about a type, or about one of its parts.
+struct Part<'a> {
+    kind: &'a str,
+    /// The names of its own parts, such as fields or variants.
+    names: &'a [String],
+}
+
+/// Where a part is in its type.
+struct Place {
+    /// The part's key in a layout, such as `.0.2`.
+    key: String,
+    /// The same place for messages, with names instead of positions.
+    path: String,
+}
+
+impl Place {
+    /// Returns the place of one of this part's own parts.
+    fn inner(&self, position: usize, name: &str) -> Self {
+        Self { key: format!("{}.{position}", self.key), path: part_path(&self.path, name) }
+    }
+}
+
 impl Layout {
-    /// Asks a type's `Deserialize` what it expects.
+    /// Returns a type's layout, by asking its `Deserialize` what it expects for each part.
     #[must_use]
     pub fn of<T: DeserializeOwned>() -> Self {
         let mut layout = BTreeMap::new();
-        // Visit the parts breadth first. A path has the position of a part at each level.
-        let mut paths = std::collections::VecDeque::from([Vec::new()]);
-        while let Some(path) = paths.pop_front() {
-            let Node { kind, names } =
-                if layout.len() < MAX_NODES { trace::node::<T>(&path) } else { Node::unknown() };
-            paths.extend((0..names.len()).map(|index| [&path[..], &[index]].concat()));
-            let key = path.iter().fold(String::new(), |key, index| format!("{key}.{index}"));
-            layout.insert(key, [kind].into_iter().chain(names).collect());
+        // Visit the parts breadth first. A part is named by the positions that lead to it: the type itself by
+        // `[]`, and the third field of its first field by `[0, 2]`.
+        let mut unvisited: VecDeque<Vec<usize>> = VecDeque::from([Vec::new()]);
+        while let Some(positions) = unvisited.pop_front() {
+            let is_full = layout.len() >= MAX_NODES;
+            let Node { kind, names } = if is_full { Node::unknown() } else { trace::node::<T>(&positions) };
+            for inner in 0..names.len() {
+                unvisited.push_back([&positions[..], &[inner]].concat());
+            }
+            let kind_and_names: Vec<_> = [kind].into_iter().chain(names).collect();
+            layout.insert(key_of(&positions), kind_and_names);
         }
         Self(layout)
     }
 
-    /// Returns what `new` would misread in data of this layout.
+    /// Returns what `new` would misread in data of this layout. `path` names the whole type in the result.
     pub(super) fn compare(&self, new: &Self, path: &str) -> Breaks {
         let mut breaks = Breaks::new();
-        let mut places = vec![(String::new(), path.to_owned())];
-        while let Some((key, path)) = places.pop() {
-            let Some((old_kind, old_names)) = self.kind_and_names(&key) else { continue };
-            let Some((new_kind, new_names)) = new.kind_and_names(&key) else { continue };
-            if old_kind != new_kind && !is_widened(old_kind, new_kind) {
-                breaks.insert(path, format!("is stored as {old_kind}, and is now {new_kind}"));
-            } else if let Some((name, reason)) = misread_part(old_names, new_names, new_kind) {
-                breaks.insert(part_path(&path, name), reason.to_owned());
+        let mut unvisited = vec![Place { key: String::new(), path: path.to_owned() }];
+        while let Some(place) = unvisited.pop() {
+            let Some(old) = self.part(&place.key) else { continue };
+            let Some(new) = new.part(&place.key) else { continue };
+            if old.kind != new.kind && !is_widened(old.kind, new.kind) {
+                breaks.insert(place.path, format!("is stored as {}, and is now {}", old.kind, new.kind));
+            } else if let Some((name, reason)) = misread_part(old.names, new.names, new.kind) {
+                breaks.insert(part_path(&place.path, name), reason.to_owned());
             } else {
-                for (index, name) in old_names.iter().enumerate() {
-                    places.push((format!("{key}.{index}"), part_path(&path, name)));
+                // This level is read correctly, so compare what it contains.
+                for (position, name) in old.names.iter().enumerate() {
+                    unvisited.push(place.inner(position, name));
                 }
             }
         }
         breaks
     }
 
-    fn kind_and_names(&self, key: &str) -> Option<(&String, &[String])> {
-        self.0.get(key)?.split_first()
+    fn part(&self, key: &str) -> Option<Part<'_>> {
+        let (kind, names) = self.0.get(key)?.split_first()?;
+        Some(Part { kind, names })
     }
+}
+
+/// Returns a part's key in a layout, such as `.0.2` for the positions `[0, 2]`.
+fn key_of(positions: &[usize]) -> String {
+    positions.iter().fold(String::new(), |key, position| format!("{key}.{position}"))
 }
 
 /// Returns true if both kinds are integers, and the new one is wider and reads the old one's varint.
@@ -70,19 +102,25 @@ fn is_widened(old_kind: &str, new_kind: &str) -> bool {
     })
 }
 
-/// Compares the names of a type's fields or variants. Returns one that breaks old data, and the reason.
+/// Compares the old and the new names of a type's fields or variants. Returns one that breaks old data by
+/// being gone, added or moved, with the reason.
 fn misread_part<'a>(old: &'a [String], new: &'a [String], kind: &str) -> Option<(&'a String, &'static str)> {
-    // A renamed part can't be told from one that another has replaced.
+    // A renamed part counts as gone, because it can't be told from one that another has replaced.
     if let Some(gone) = old.iter().find(|name| !new.contains(name)) {
         return Some((gone, "is in stored data, and is gone or renamed"));
     }
+    // Only an enum may grow, because old data simply doesn't use the new variants.
     let has_more_fields = kind != "enum" && new.len() > old.len();
     if has_more_fields && let Some(added) = new.iter().find(|name| !old.contains(name)) {
         let reason = "isn't in stored data, and the binary codec has no defaults: add a variant instead";
         return Some((added, reason));
     }
-    let (_, moved) = old.iter().enumerate().find(|(index, name)| new.get(*index) != Some(*name))?;
-    Some((moved, "has moved, and the binary codec stores only positions"))
+    for (position, name) in old.iter().enumerate() {
+        if new.get(position) != Some(name) {
+            return Some((name, "has moved, and the binary codec stores only positions"));
+        }
+    }
+    None
 }
 
 /// Appends the name of a part to a path. The elements of a collection and the content of an option need no

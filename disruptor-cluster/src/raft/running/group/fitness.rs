@@ -22,6 +22,28 @@ pub(super) struct Fitness {
 }
 
 impl Fitness {
+    /// Combines what is known about a replica. Of several reasons not to lead, the first below counts.
+    fn combine(
+        host: HostState,
+        files: Readiness,
+        disk_problem: Option<String>,
+        is_leaving_or_catching_up: bool,
+    ) -> Self {
+        use Readiness::{Barred, NotReady};
+        // A reason that bars the replica from leading takes precedence over one that only makes it not ready.
+        if let Some(problem) = host.problem {
+            return Self { readiness: Barred(problem.clone()), problem: Some(problem) };
+        }
+        let readiness = match (host.readiness, files, &disk_problem) {
+            (Barred(reason), _, _) | (_, Barred(reason), _) => Barred(reason),
+            (_, _, Some(problem)) => NotReady(problem.clone()),
+            (_, NotReady(reason), _) => NotReady(reason),
+            _ if is_leaving_or_catching_up => NotReady("its replica is leaving, or catching up".to_owned()),
+            (of_host, _, _) => of_host,
+        };
+        Self { readiness, problem: disk_problem }
+    }
+
     pub(super) fn is_ready(&self) -> bool {
         self.readiness == Readiness::Ready
     }
@@ -36,6 +58,22 @@ struct HostState {
     readiness: Readiness,
     problem: Option<String>,
     is_complete: bool,
+}
+
+/// How well a replica's disk works.
+struct DiskState {
+    /// Whether the journal takes events.
+    has_room: bool,
+    problem: Option<String>,
+}
+
+impl DiskState {
+    fn of(run: &Run<'_>) -> Self {
+        let journal_problem = run.store.stream.unavailable();
+        let has_room = journal_problem.is_none();
+        let problem = if run.replica.is_stalled() { Some(STALLED.to_owned()) } else { journal_problem };
+        Self { has_room, problem }
+    }
 }
 
 /// Records since when the host has had a problem, and fails once that has lasted for `HOST_RETRY_DELAY`.
@@ -59,38 +97,24 @@ impl Group {
         let last_report = run.replica.report.borrow().clone();
         let host = self.ask_host(last_report.is_complete);
         track_host_problem(run, host.problem.as_deref())?;
-        let journal_problem = run.store.stream.unavailable();
-        let has_room = journal_problem.is_none();
-        let disk_problem = if run.replica.is_stalled() { Some(STALLED.to_owned()) } else { journal_problem };
+        let is_host_complete = host.is_complete;
+        let disk = DiskState::of(run);
         let leaves = self.wishes.leave.is_some();
-        let files_readiness = self.assess_damage(run);
-        // A reason that bars the replica from leading takes precedence over one that only makes it not ready.
-        let readiness = if let Some(problem) = &host.problem {
-            Readiness::Barred(problem.clone())
-        } else if let Readiness::Barred(_) = host.readiness {
-            host.readiness
-        } else if let Readiness::Barred(_) = files_readiness {
-            files_readiness
-        } else if let Some(problem) = &disk_problem {
-            Readiness::NotReady(problem.clone())
-        } else if let Readiness::NotReady(_) = files_readiness {
-            files_readiness
-        } else if leaves || !run.is_restored {
-            Readiness::NotReady("its replica is leaving, or catching up".to_owned())
-        } else {
-            host.readiness
-        };
+        self.track_damage(run);
+        let is_leaving_or_catching_up = leaves || !run.is_restored;
+        let fitness = Fitness::combine(host, self.files_readiness(), disk.problem, is_leaving_or_catching_up);
+
         let report = Report {
             replica: last_report.replica,
-            is_ready: readiness == Readiness::Ready,
-            is_complete: host.is_complete && run.is_restored,
-            has_room,
+            is_ready: fitness.is_ready(),
+            is_complete: is_host_complete && run.is_restored,
+            has_room: disk.has_room,
             leaves,
         };
         if report != last_report {
             run.replica.report.send_replace(report);
         }
-        Ok(Fitness { readiness, problem: host.problem.or(disk_problem) })
+        Ok(fitness)
     }
 
     /// Returns the host's state without waiting for its lock. If the lock is held, the host counts as not
@@ -110,39 +134,51 @@ impl Group {
         }
     }
 
-    /// Returns how fit the replica is to lead, judging only by its files. If a file is damaged, this also
-    /// starts a task that waits until the file can be repaired.
-    fn assess_damage(&mut self, run: &mut Run<'_>) -> Readiness {
+    /// Records the open stream's damage. While there is some, a task in `run.healing` waits until it can be
+    /// repaired.
+    fn track_damage(&mut self, run: &mut Run<'_>) {
         let damage = run.store.stream.damage();
         let known_damage = self.case.as_ref().map(|case| &case.damage);
         if damage.as_ref() != known_damage {
+            // Drop the task for the earlier damage.
             run.healing = None;
         }
         let stream_opens = true;
         self.note_damage(damage, stream_opens);
-        let Some(case) = &self.case else { return Readiness::Ready };
-        if run.healing.is_none() {
+        if let Some(case) = &self.case
+            && run.healing.is_none()
+        {
             let awaiting = self.healer().await_cure(case.clone(), Arc::clone(&run.replica));
             run.healing = Some(Task(tokio::spawn(awaiting)));
         }
+    }
+
+    /// Returns how fit the replica is to lead, judging only by the recorded damage of its files.
+    fn files_readiness(&self) -> Readiness {
+        let Some(Case { damage, .. }) = &self.case else { return Readiness::Ready };
+        let is_consumer_file = matches!(Part::of(&self.site.directory, damage), Part::Consumer(_));
         // As the leader, this replica would replace the other replicas' intact consumer states with its own
-        // damaged one. A file that may be torn is no such risk, because the stream uses a second copy.
-        let is_consumer = matches!(Part::of(&self.site.directory, &case.damage), Part::Consumer(_));
-        let reason = case.damage.message.clone();
-        if is_consumer && !case.damage.may_be_torn {
-            Readiness::Barred(reason)
+        // damaged one. A file that a crash may have torn is no such risk, because the stream uses a second
+        // copy.
+        if is_consumer_file && !damage.may_be_torn {
+            Readiness::Barred(damage.message.clone())
         } else {
-            Readiness::NotReady(reason)
+            Readiness::NotReady(damage.message.clone())
         }
     }
 
-    /// Records the damage that the stream has now, and whether the stream `opens` in spite of it. If the same
-    /// file was already damaged, the case keeps its `since`.
+    /// Records the damage that the stream has now, and whether the stream `opens` in spite of it.
     pub(super) fn note_damage(&mut self, damage: Option<Damage>, opens: bool) {
         self.status_publisher.publish_damage(damage.as_ref());
-        let case_of_same_file =
-            self.case.take().filter(|case| Some(&case.damage.path) == damage.as_ref().map(|it| &it.path));
-        let since = case_of_same_file.map_or_else(Instant::now, |case| case.since);
-        self.case = damage.map(|damage| Case { damage, opens, since });
+        let Some(damage) = damage else {
+            self.case = None;
+            return;
+        };
+        let since = match &self.case {
+            // The same file was already damaged.
+            Some(earlier) if earlier.damage.path == damage.path => earlier.since,
+            _ => Instant::now(),
+        };
+        self.case = Some(Case { damage, opens, since });
     }
 }

@@ -38,11 +38,13 @@ impl Silence {
         [self.of_client, self.of_server].into_iter().flatten().min()
     }
 
-    /// Returns the `silence` to pass to [`confirm`](super::leadership::confirm), or `None` if the connection
-    /// has no heartbeats. `confirm` fails after a quarter of it, which is half of the server's allowed
-    /// silence, or a quarter of the client's if that is shorter. A leader that is cut off thus ends the
-    /// connection about as soon as the client would give up on a frozen server.
+    /// Returns the `silence` to pass to [`confirm`](super::leadership::confirm): the client's silence or
+    /// twice the server's, whichever is shorter. Returns `None` if the connection has no heartbeats.
     pub(super) fn for_leadership(self) -> Option<Duration> {
-        [self.of_client, self.of_server.map(|silence| 2 * silence)].into_iter().flatten().min()
+        // A leader that is cut off should end the connection about as soon as the client would give up on a
+        // frozen server. `confirm` fails after a quarter of the result, which doubling makes half of the
+        // server's silence.
+        let twice_of_server = self.of_server.map(|silence| 2 * silence);
+        [self.of_client, twice_of_server].into_iter().flatten().min()
     }
 }

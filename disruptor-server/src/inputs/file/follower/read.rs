@@ -26,6 +26,22 @@ enum ReadError {
     Content(Stop),
 }
 
+impl ReadError {
+    /// Returns how this error blocks a file, after an attempt that began at `started`. Fails instead if the
+    /// input was asked to stop.
+    fn into_blocked(self, entry: &Entry, started: Instant) -> Result<Blocked, Stop> {
+        let (reason, invalid_version) = match self {
+            Self::Io(Stop::Error(reason)) => (reason, None),
+            Self::Content(Stop::Error(reason)) => (reason, Some(entry.version)),
+            Self::Io(Stop::Asked) | Self::Content(Stop::Asked) => return Err(Stop::Asked),
+        };
+        // Wait at least ten times as long as this attempt took. Each attempt decodes a CSV file from its
+        // start, which can be slow.
+        let retry = Instant::now() + RETRY_INTERVAL.max(10 * started.elapsed());
+        Ok(Blocked { reason, version: invalid_version, retry })
+    }
+}
+
 /// A file that is open for reading.
 struct Opened<'a> {
     number: u64,
@@ -50,6 +66,35 @@ fn io_error(entry: &Entry) -> impl Fn(io::Error) -> ReadError {
     |error| ReadError::Io(unreadable(entry)(error))
 }
 
+/// Whether a file hasn't been written to for `IDLE_TIME`.
+fn is_file_idle(tail: &Tail, entry: &Entry) -> bool {
+    let unchanged_for = tail.changed.elapsed();
+    if unchanged_for >= IDLE_TIME {
+        return true;
+    }
+    // The file's modification time isn't reliable on its own, because it may come from another machine's
+    // clock. So this input must also have seen no change for a while.
+    unchanged_for >= STORE_INTERVAL && entry.version.age() >= IDLE_TIME
+}
+
+/// Whether the decoder still buffers a part of an event, such as an unterminated last line.
+fn has_partial_event(tail: &Tail) -> bool {
+    !tail.reading.decoder.is_settled()
+}
+
+/// Tells the decoder that no more data is available for now. If the rest of its partial event can't be
+/// expected, because the file is idle or a row is stuck, the decoder treats the event as complete.
+fn decode_partial_event(tail: &mut Tail, is_idle: bool) {
+    // A row with an unclosed quote would never end, even while more rows are appended. After `IDLE_TIME`,
+    // flush the decoder so that it reports the error.
+    let is_stuck = tail.ends_with_line && tail.unclosed_for(IDLE_TIME).is_some();
+    if is_idle || is_stuck {
+        tail.reading.decoder.flush();
+    } else {
+        tail.reading.decoder.idle();
+    }
+}
+
 impl Follower {
     fn known(&mut self, number: u64) -> &mut Known {
         self.known.get(number).expect("the scan has found it")
@@ -58,32 +103,27 @@ impl Follower {
     /// Reads and publishes the new data in a file. Returns false if the scan must be repeated, because the
     /// file has changed since then.
     ///
-    /// An error in reading doesn't fail this call. It blocks only this file, which is retried after a delay.
-    /// A file with invalid content stays blocked until it has also changed.
+    /// An error in reading doesn't fail this call. It only blocks this file.
     pub(super) fn follow(&mut self, number: u64, entry: &Entry) -> Result<bool, Stop> {
-        let is_still_invalid = |blocked: &Blocked| blocked.version == Some(entry.version);
-        let is_blocked = |blocked: &Blocked| Instant::now() < blocked.retry || is_still_invalid(blocked);
         let is_finished = self.known(number).is_read() && !self.tails.contains_key(&number);
-        if is_finished || self.blocked.get(&number).is_some_and(is_blocked) {
+        if is_finished || self.is_blocked(number, entry) {
             return Ok(true);
         }
         let started = Instant::now();
-        let (reason, is_invalid) = match self.read(number, entry) {
-            Ok(matches_scan) => {
-                if matches_scan {
-                    self.unblock(number);
-                }
-                return Ok(matches_scan);
-            }
-            Err(ReadError::Io(Stop::Error(reason))) => (reason, false),
-            Err(ReadError::Content(Stop::Error(reason))) => (reason, true),
-            Err(ReadError::Io(Stop::Asked) | ReadError::Content(Stop::Asked)) => return Err(Stop::Asked),
-        };
-        // Wait at least ten times as long as this attempt took. Each attempt decodes a CSV file from its
-        // start, which can be slow.
-        let retry = Instant::now() + RETRY_INTERVAL.max(10 * started.elapsed());
-        self.block(number, Blocked { reason, version: is_invalid.then_some(entry.version), retry });
+        match self.read(number, entry) {
+            Ok(true) => self.unblock(number),
+            Ok(false) => return Ok(false),
+            Err(error) => self.block(number, error.into_blocked(entry, started)?),
+        }
         Ok(true)
+    }
+
+    /// Whether an earlier error still keeps a file from being read: its retry isn't due yet, or its content
+    /// was invalid and hasn't changed since.
+    fn is_blocked(&self, number: u64, entry: &Entry) -> bool {
+        let Some(blocked) = self.blocked.get(&number) else { return false };
+        let is_still_invalid = blocked.version == Some(entry.version);
+        Instant::now() < blocked.retry || is_still_invalid
     }
 
     /// Records a file's error. The positions will then be stored at the end of this scan.
@@ -104,37 +144,40 @@ impl Follower {
         self.has_advanced |= was_invalid;
     }
 
-    /// Publishes the events in a file, from its position to the end of its fingerprint. Returns false if the
-    /// file has changed since the scan.
+    /// Opens a file, and publishes its new events. Returns false if the file has changed since the scan.
     fn read(&mut self, number: u64, entry: &Entry) -> Result<bool, ReadError> {
         let fingerprint = self.known(number).fingerprint.expect("the scan has taken it");
-        let tail = self.tails.remove(&number);
-        let content = match entry.open() {
-            Err(error) if error.kind() == ErrorKind::NotFound => {
-                if let Some(tail) = tail {
-                    self.tails.insert(number, tail);
-                }
-                return Ok(false);
-            }
-            content => content.map_err(io_error(entry))?,
-        };
-        let file = Opened { number, entry, content, fingerprint };
-        let mut tail = match tail {
-            Some(tail) => tail,
-            None => {
-                let Some(tail) = self.begin_tail(&file)? else { return Ok(false) };
-                tail
-            }
-        };
-        tail.follow(entry);
-        let reader = file.content.reader(tail.offset).map_err(io_error(entry))?;
-        let mut reader = reader.take(fingerprint.length.saturating_sub(tail.offset));
-        if !self.publish_chunks(&file, &mut reader, &mut tail)? {
-            self.tails.insert(number, tail);
+        let opened = entry.open();
+        let is_moved_or_gone = opened.as_ref().is_err_and(|error| error.kind() == ErrorKind::NotFound);
+        if is_moved_or_gone {
             return Ok(false);
         }
-        self.reach_end(file, tail)?;
-        Ok(true)
+        // The tail says how far the file has been read. Take it out now, so that any other error drops it,
+        // and the retry begins at the stored position.
+        let mut tail = self.tails.remove(&number);
+        let content = opened.map_err(io_error(entry))?;
+        let file = Opened { number, entry, content, fingerprint };
+        if tail.is_none() {
+            tail = self.begin_tail(&file)?;
+        }
+        // `begin_tail` gives no tail if the file has changed.
+        let Some(tail) = tail else { return Ok(false) };
+        self.read_from_tail(file, tail)
+    }
+
+    /// Publishes a file's events from the tail's offset to the end of the fingerprint. Returns false, and
+    /// keeps the tail, if the file has changed since the scan.
+    fn read_from_tail(&mut self, file: Opened<'_>, mut tail: Tail) -> Result<bool, ReadError> {
+        tail.follow(file.entry);
+        let unread_bytes = file.fingerprint.length.saturating_sub(tail.offset);
+        let mut reader = file.content.reader(tail.offset).map_err(io_error(file.entry))?.take(unread_bytes);
+        let matches_scan = self.publish_chunks(&file, &mut reader, &mut tail)?;
+        if matches_scan {
+            self.reach_end(file, tail)?;
+        } else {
+            self.tails.insert(file.number, tail);
+        }
+        Ok(matches_scan)
     }
 
     /// Returns a tail that reads a file from its stored position, or `None` if the file has changed since the
@@ -191,43 +234,42 @@ impl Follower {
         Ok(true)
     }
 
-    /// Handles a file that has been read to its current end. Publishes an unterminated last line if the file
-    /// has ended or is idle. Keeps the tail for the next scan if the file stays open, or if a part of an
-    /// event is still buffered.
+    /// Handles a file that has been read to its current end. Publishes an unterminated last line if it counts
+    /// as complete, and keeps the tail if the next scan needs it.
     fn reach_end(&mut self, file: Opened<'_>, mut tail: Tail) -> Result<(), ReadError> {
-        let Opened { number, entry, content, .. } = file;
         // A compressed file doesn't grow, and `disruptor run` (`is_local`) doesn't wait for more data.
-        let has_ended = content.is_compressed || self.is_local;
+        let has_ended = file.content.is_compressed || self.is_local;
         if has_ended {
             tail.reading.decoder.finish();
-            return self.publish(number, &mut tail);
+            return self.publish(file.number, &mut tail);
         }
-        let unchanged_for = tail.changed.elapsed();
-        // The file's modification time isn't reliable on its own, because it may come from another machine's
-        // clock. So this input must also have seen no change for a while.
-        let was_modified_long_ago = || unchanged_for >= STORE_INTERVAL && entry.version.age() >= IDLE_TIME;
-        let is_idle = unchanged_for >= IDLE_TIME || was_modified_long_ago();
-        if !tail.reading.decoder.is_settled() {
-            // A row with an unclosed quote would never end, even while more rows are appended. After
-            // `IDLE_TIME`, flush the decoder so that it reports the error.
-            let is_stuck = tail.ends_with_line && tail.unclosed_for(IDLE_TIME).is_some();
-            if is_idle || is_stuck {
-                tail.reading.decoder.flush();
-            } else {
-                tail.reading.decoder.idle();
-            }
-            self.publish(number, &mut tail)?;
+        let is_idle = is_file_idle(&tail, file.entry);
+        if has_partial_event(&tail) {
+            decode_partial_event(&mut tail, is_idle);
+            self.publish(file.number, &mut tail)?;
         }
-        let is_single_file = entry.is_named() && self.selector.single_file().is_some();
-        let may_open_another = self.tails.len() < MAX_OPEN_FILES;
-        let stays_open = is_single_file || (!is_idle && may_open_another);
-        if stays_open || !tail.reading.decoder.is_settled() {
-            // A held file has no name that the input could open again, so its handle must be kept.
-            let keeps_handle = stays_open || entry.is_held();
-            tail.file = keeps_handle.then_some(content.file);
+        self.keep_tail_if_needed(file, tail, is_idle);
+        Ok(())
+    }
+
+    /// Keeps the tail for the next scan if the file stays open, or if a part of an event is still buffered.
+    fn keep_tail_if_needed(&mut self, file: Opened<'_>, mut tail: Tail, is_idle: bool) {
+        let Opened { number, entry, content, .. } = file;
+        if self.stays_open(entry, is_idle) {
+            tail.file = Some(content.file);
+            self.tails.insert(number, tail);
+        } else if has_partial_event(&tail) {
+            // Close the file, unless it is only held open and has no name that the input could open again.
+            tail.file = if entry.is_held() { Some(content.file) } else { None };
             self.tails.insert(number, tail);
         }
-        Ok(())
+    }
+
+    /// Whether a file stays open until the next scan. The one file that the input names always does. Any
+    /// other does while it isn't idle and the limit of open files allows it.
+    fn stays_open(&self, entry: &Entry, is_idle: bool) -> bool {
+        let is_single_file = entry.is_named() && self.selector.single_file().is_some();
+        is_single_file || (!is_idle && self.tails.len() < MAX_OPEN_FILES)
     }
 
     /// Publishes a tail's complete events, and notes whether the file's position has moved, even after an
