@@ -106,6 +106,7 @@ impl<'a> IdempotencyKey<'a> {
     pub(crate) fn mark(self) -> Mark {
         let has_part = if self.part.is_some() { HAS_PART } else { 0 };
         let has_index = if self.first > 0 { HAS_INDEX } else { 0 };
+        // `MARKS` identifies the value as a mark, and leaves four bits free. `next` takes the lowest two.
         Mark(MARKS | has_part | has_index | self.next as u32)
     }
 

@@ -16,6 +16,8 @@ pub struct Keep(pub Retention);
 
 impl From<api::Retention> for Keep {
     fn from(retention: api::Retention) -> Self {
+        // `api::Retention` is non-exhaustive, so the match needs a wildcard. The lint reports a new variant
+        // that only the wildcard would match.
         #[deny(clippy::wildcard_enum_match_arm)]
         Self(match retention {
             api::Retention::Age(age) => Retention::Age(age),

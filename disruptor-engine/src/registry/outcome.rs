@@ -103,9 +103,9 @@ impl Exceptions {
             held_bytes: 0,
             reservation: account.empty(Use::Outcomes),
         };
-        // The records after the witnessed one may exist only in the OS's cache.
-        let may_be_unsynced = last.is_some() && last != witnessed;
-        if may_be_unsynced {
+        let has_records_after_witnessed = last.is_some() && last != witnessed;
+        if has_records_after_witnessed {
+            // These records may never have been synced, and exist only in the OS's cache.
             exceptions.request_rewrite();
         }
         exceptions.recount();
@@ -157,7 +157,7 @@ impl Exceptions {
     /// Prunes the exceptions below `first`, whose events retention has removed.
     pub(crate) fn forget_before(&mut self, first: Sequence) -> Result<(), Error> {
         let count_before = self.known.len();
-        // The exception that the stored position names must stay, because its absence would prove damage.
+        // Keep the exception that is stored with the position. A file without it would look damaged.
         self.known.retain(|sequence, _| *sequence >= first || Some(*sequence) == self.witnessed);
         let count = self.known.len();
         // The next pruning is due when the number has doubled.
@@ -185,6 +185,7 @@ impl Exceptions {
             self.known.iter().flat_map(|(sequence, outcome)| encode(*sequence, outcome)).collect();
         let replaced = self.file.replace(&records);
         if self.file.is_in_doubt() {
+            // The replacement has failed halfway, so a power failure may leave the old file or the new one.
             self.distrust_from(0);
         }
         replaced?;
@@ -210,7 +211,7 @@ impl Exceptions {
     /// consumer's counts if a record with counts follows the exceptions, and otherwise `None`.
     pub(super) fn replace(&mut self, from: Sequence, mut records: &[u8]) -> Result<Option<Counts>, Error> {
         let theirs = decode_all(&mut records).exceptions;
-        // Forgetting rewrites the file, so it happens only if it is needed.
+        // `forget_from` rewrites the whole file. Avoid that if `theirs` only adds exceptions.
         if self.has_outdated(from, &theirs) {
             self.forget_from(from)?;
         }
@@ -237,8 +238,9 @@ impl Exceptions {
         self.file.sync().inspect_err(|_| self.distrust_from(0))
     }
 
-    /// Tries to rewrite the file. A failure counts only if the old file may be wrong about an event below
-    /// `position`. So a position can still be stored on a full disk, and retention can free that disk.
+    /// Rewrites the file before `position` is stored. Ignores a failure if the old file is right about all
+    /// events below `position`. On a full disk, the position can then still advance, which lets retention
+    /// free space.
     fn rewrite_for(&mut self, position: Sequence) -> Result<(), Error> {
         let rewritten = self.rewrite();
         let is_old_file_enough = self.trusted_below.is_some_and(|end| position <= end);

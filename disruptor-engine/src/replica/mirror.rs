@@ -130,6 +130,7 @@ impl Mirror {
             return Ok(());
         }
         named.save_snapshot(group.next, &group.bytes)?;
+        // If the state can't be decoded, assume that the group needs every event.
         let first_needed = stored_position(group.next, &group.bytes).unwrap_or(0);
         named.move_to(first_needed);
         named.store()
@@ -159,11 +160,14 @@ impl Mirror {
     /// Returns an [`Error`] if the state can't be stored.
     pub fn save_state(&self, state: &SavedState) -> Result<(), Error> {
         let named = self.0.consumers.get_or_add(&state.consumer)?;
-        if named.is_read() || named.position().is_some_and(|position| position < state.next) {
+        let is_running_here = named.is_read();
+        let is_ahead_of_position = || named.position().is_some_and(|position| position < state.next);
+        if is_running_here || is_ahead_of_position() {
             return Ok(());
         }
         named.save_snapshot(state.next, &state.bytes)?;
         if named.name == RETENTION_NOTE {
+            // This note says which events all machines keep. It comes from the leader, so it applies at once.
             let is_decided = true;
             self.0.load_retention(is_decided);
         }
@@ -195,11 +199,11 @@ impl Mirror {
 }
 
 /// Returns a consumer's progress, or `None` if it has never started. If its outcomes exceed
-/// `MAX_OUTCOME_BYTES`, those before the position `slowest` are left out.
-fn progress_of(named: &Named, slowest: Sequence) -> Option<Progress> {
-    // The first export stops soon after the limit, and only measures the outcomes.
+/// `MAX_OUTCOME_BYTES`, those below `slowest_position` are left out, because no consumer still needs them.
+fn progress_of(named: &Named, slowest_position: Sequence) -> Option<Progress> {
+    // Export a sample, only to see whether the outcomes exceed the limit.
     let (sample, _) = named.export(0, Sequence::MAX, MAX_OUTCOME_BYTES)?;
-    let from = if sample.len() > MAX_OUTCOME_BYTES { slowest } else { 0 };
+    let from = if sample.len() > MAX_OUTCOME_BYTES { slowest_position } else { 0 };
     let (outcomes, position) = named.export(from, Sequence::MAX, usize::MAX)?;
     Some(Progress { consumer: named.name.clone(), from, position, outcomes })
 }

@@ -146,7 +146,9 @@ impl Timers {
         findings: &Findings,
     ) -> Result<Self, Error> {
         let path = stream.join(FILE);
-        if first > 0 {
+        let lacks_early_events = first > 0;
+        if lacks_early_events {
+            // The file may be the only record of a timer, so a lost or damaged file is an error.
             return files::check_not_lost(&path).and_then(|()| Self::open(stream));
         }
         match Self::open(stream) {
@@ -214,9 +216,10 @@ impl Timers {
     pub(crate) fn cut(&self, to: Sequence) -> Result<(), Error> {
         let mut pending = lock(&self.pending);
         pending.set.remove_from(to);
-        // The new file will claim to cover the events below `committed`. It must claim no truncated event,
-        // and no more than the old file did.
-        pending.committed = pending.saved.min(to);
+        // The new file covers what the old one did, without the truncated events.
+        let covered_end = pending.saved.min(to);
+        // `save` takes the end of the covered events from `committed`.
+        pending.committed = covered_end;
         drop(pending);
         self.save()
     }
@@ -284,10 +287,10 @@ impl Timers {
     /// Rewrites the timer file if doing so lets retention remove events, or makes the stream much faster to
     /// open next time.
     pub(crate) fn save_if_useful(&self) {
-        let needed = self.needed();
+        let first_needed = self.needed();
         let pending = lock(&self.pending);
-        // After a save, the file covers all committed events, so the timers no longer need any of them.
-        let helps_retention = needed < pending.committed;
+        // Timers need the events that the file doesn't cover yet. A save covers all committed events.
+        let helps_retention = first_needed < pending.committed;
         let helps_opening = pending.has_many_unsaved();
         drop(pending);
         if helps_retention || helps_opening {
@@ -325,8 +328,8 @@ impl Timers {
     /// the cost. Skipping the write is safe, because the journal also records which timers have fired.
     fn save_if_outdated(&self) -> Result<(), Error> {
         let pending = lock(&self.pending);
-        let is_outdated =
-            pending.fired * TIMERS_PER_FIRING >= pending.set.len() || pending.has_many_unsaved();
+        let has_many_fired = pending.fired * TIMERS_PER_FIRING >= pending.set.len();
+        let is_outdated = has_many_fired || pending.has_many_unsaved();
         drop(pending);
         if is_outdated { self.save() } else { Ok(()) }
     }

@@ -22,14 +22,14 @@ impl<T: Task> Supervisor<T> {
     pub(super) fn slide_window(&mut self, max_events: usize, now: Instant) -> Result<bool, Failure> {
         let old_events = self.events_in_window();
         self.progress.begin_batch(now);
-        // Poll first as well, so that an event that can't be read doesn't hold up the events before it.
+        // `fill_window` fails if an event can't be read. Poll first, so that earlier events still finish.
         let mut has_reports = self.poll_task()?;
         let is_deferred = self.fill_window(max_events)?;
         has_reports |= self.poll_task()?;
         self.window.is_full = self.must_await_report(max_events, is_deferred);
         self.progress.end_batch();
         if is_deferred && self.window.is_empty() {
-            // No report will end the wait, so the deferred event is offered again at once.
+            // An empty window has no report to wait for, so offer the deferred event again at once.
             return Ok(true);
         }
         Ok(has_reports || self.events_in_window() != old_events)
@@ -60,7 +60,9 @@ impl<T: Task> Supervisor<T> {
     /// deferred an event, which means that it can't take that event yet.
     fn fill_window(&mut self, max_events: usize) -> Result<bool, Failure> {
         let window_end = self.handled.position + max_events as Sequence;
-        let is_deferred = self.add_slots_below(window_end.min(self.consumer.next + MAX_READ_EVENTS))?;
+        let read_end = window_end.min(self.consumer.next + MAX_READ_EVENTS);
+        let is_deferred = self.add_slots_below(read_end)?;
+        // A later failure must not rewind the consumer to an event that already has a slot.
         self.batch = Batch::at(self.consumer.next);
         Ok(is_deferred)
     }
@@ -151,19 +153,20 @@ impl<T: Task> Supervisor<T> {
     /// Moves the position past the finished events at the front.
     fn pass_finished(&mut self) {
         let Mark { mut position, mut counts } = self.handled;
-        let mut withheld = 0;
+        let mut filtered_or_rejected = 0;
         while let Some(slot) = self.window.slots.front() {
             match slot {
                 Slot::Unfinished => break,
                 Slot::Passed => counts.passed += 1,
+                // The event wasn't meant for the task, so only `counts` treats it as filtered.
                 Slot::Skipped => counts.filtered += 1,
                 Slot::Filtered => {
                     counts.filtered += 1;
-                    withheld += 1;
+                    filtered_or_rejected += 1;
                 }
                 Slot::Rejected => {
                     counts.rejected += 1;
-                    withheld += 1;
+                    filtered_or_rejected += 1;
                 }
                 Slot::Dead => counts.dead += 1,
             }
@@ -171,14 +174,15 @@ impl<T: Task> Supervisor<T> {
             position += 1;
         }
         if position > self.handled.position {
-            self.pass_to(Mark { position, counts }, withheld);
+            self.pass_to(Mark { position, counts }, filtered_or_rejected);
         }
     }
 
     /// Empties the window before the supervisor stops: applies the task's last reports, and rewinds to the
     /// first unfinished event. Does nothing if the task has yet to be started or restarted.
     pub(super) fn drain_window(&mut self) -> Result<(), Failure> {
-        if self.window.is_empty() || self.has_state.is_none() {
+        let is_task_started = self.has_state.is_some();
+        if self.window.is_empty() || !is_task_started {
             return Ok(());
         }
         self.window.reports.extend(self.task.drain());

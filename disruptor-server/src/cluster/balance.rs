@@ -72,8 +72,10 @@ impl Steadiness {
 
     /// Records the pipeline's latest status, for `is_movable`.
     fn note_status(&mut self, status: &Status, now: Instant) {
+        // A busy standby always lags, so it only has to reach the leader's position of the last check.
         self.has_caught_up = status.next >= self.goal;
-        self.goal = status.next.saturating_add_unsigned(status.lag);
+        let leader_position = status.next.saturating_add_unsigned(status.lag);
+        self.goal = leader_position;
 
         let is_healthy = status.problem.is_none() && status.leader.is_some();
         if !is_healthy {
@@ -198,7 +200,8 @@ impl Cluster {
     /// promotion is still in progress.
     fn forget_ended_promotion(&self, replica: &mut Replica, status: &Status) {
         let has_other_leader = status.leader.as_deref().is_some_and(|leader| leader != self.node());
-        if has_other_leader && replica.steadiness.promotions == 0 {
+        let is_being_promoted = replica.steadiness.promotions > 0;
+        if has_other_leader && !is_being_promoted {
             replica.record.is_promoted = false;
         }
     }

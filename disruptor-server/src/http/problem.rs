@@ -74,8 +74,7 @@ impl ApiError {
         if blames_definition {
             failure.0.code = Code::InvalidDefinition;
         } else {
-            // The server failed for a reason other than the definition, so replace the problems' codes with
-            // the failure's own code.
+            // The server or the caller's token is at fault, so each problem gets the code for the status.
             for problem in &mut problems {
                 problem.code = failure.0.code;
             }

@@ -109,9 +109,8 @@ impl Published {
 /// Adds the schemas of the types that the service reads from clients, and of those that it writes to them.
 /// Returns the document in its published form.
 fn with_definitions(mut document: Value, read: &Map<String, Value>, written: &Map<String, Value>) -> Value {
-    // A type that is both read and written needs a second schema, `NAMEWritten`, if its two forms differ. So
-    // do the types that contain it. Therefore, if any type differs, every type that is both read
-    // and written gets a second schema.
+    // If one type is written differently than it is read, all types that are both read and written get a
+    // second schema, `NAMEWritten`. That also covers the types that contain the differing one.
     let suffix = if is_any_written_differently(read, written) { "Written" } else { "" };
     let written_name =
         |name: &str| if read.contains_key(name) { format!("{name}{suffix}") } else { name.to_owned() };
@@ -126,8 +125,10 @@ fn with_definitions(mut document: Value, read: &Map<String, Value>, written: &Ma
 fn is_any_written_differently(read: &Map<String, Value>, written: &Map<String, Value>) -> bool {
     let keep_name = str::to_owned;
     written.iter().any(|(name, as_written)| {
-        // The references of the two schemas can be compared only once they all begin with `SCHEMAS`.
-        read.get(name).is_some_and(|as_read| *as_read != published_form(as_written.clone(), &keep_name))
+        let Some(as_read) = read.get(name) else { return false };
+        // References begin with `WRITTEN` in a written schema, and with `SCHEMAS` in a read one. Convert
+        // them, so that this alone is no difference.
+        *as_read != published_form(as_written.clone(), &keep_name)
     })
 }
 

@@ -115,7 +115,8 @@ impl ServiceHost {
         }
     }
 
-    /// Returns the sequence at which a new outputs stream begins, or `None` to leave that option as it is.
+    /// Returns the sequence at which a new outputs stream begins. The cluster's choice comes first. Without
+    /// one, the result is `None` if the log isn't open, or the outputs stream exists already.
     fn choose_first_output(&self) -> Option<Sequence> {
         let chosen_by_cluster = lock(&self.streams).first_output;
         if chosen_by_cluster.is_some() {
@@ -171,7 +172,7 @@ impl ServiceHost {
         drop(stream.latencies());
         streams.log = Some(stream);
         let is_local = !definition.is_replicated();
-        // The service refuses calls while a log that must be replicated is still local.
+        // A log is unconverted if it must be replicated, but is still local. The service then refuses calls.
         self.replica.set_unconverted(self.replica.needs_replication() && is_local);
         if let Some(isolation) = isolation {
             self.backend.isolate(isolation);

@@ -24,6 +24,7 @@ const SKIP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The supervisor's thread. It returns once the service is told to stop.
 pub(crate) fn supervise<D: Declaration>(shared: &Arc<Shared<D>>, streams: &Streams) {
+    // Forget an earlier leadership of this replica, because another replica may have answered calls since.
     lock(&shared.current).live_from = None;
     run_until_stopped(shared, streams);
     #[cfg(all(feature = "processes", target_os = "linux"))]
@@ -35,7 +36,7 @@ fn run_until_stopped<D: Declaration>(shared: &Arc<Shared<D>>, streams: &Streams)
     let mut backoff = RETRY_BACKOFF;
     loop {
         let (attempt, decisions) = begin_attempt(shared, streams);
-        // Wait even if `decisions` is an error, because some skips may have been stored before it.
+        // Replicate even if `decisions` is an error, because skips may have been stored before the failure.
         if !replicate_decisions(shared, streams) {
             shared.gate.interrupt(&"the service stopped", None);
             return;
@@ -56,8 +57,8 @@ fn recover_and_run<D: Declaration>(
     backoff: &mut Backoff,
 ) -> Result<(), RunError> {
     let decisions = decisions?;
-    // No run starts while a skip is unconfirmed. Either a stop has ended the wait for its confirmation, or
-    // another skip has just arrived.
+    // No run may start with a tentative skip, which a new leader could undo. A skip is still tentative
+    // here if a stop has interrupted `settle_skip`, or if the skip has arrived since.
     if decisions.is_tentative {
         return Err(RunError::Replan);
     }
@@ -104,16 +105,18 @@ fn begin_attempt<D: Declaration>(
         (Ok(_), Err(failure)) => Err(failure),
         (Err(failure), _) => Err(failure.clone()),
     };
-    // `failed::wait` compares this with what it loads, so after a failure it must be what was loaded.
-    let decisions = if for_run.is_ok() { for_run.clone() } else { stored };
-    (Attempt { judged, decisions }, for_run)
+    // The attempt must hold what is stored, because `failed::wait` takes any difference for a new decision.
+    // If `force_skips` has succeeded, it has stored its result.
+    let now_stored = if for_run.is_ok() { for_run.clone() } else { stored };
+    (Attempt { judged, decisions: now_stored }, for_run)
 }
 
 /// Returns once no skip is [tentative](Decisions::is_tentative), or the service is told to stop. A leader
 /// confirms the skip. A standby waits until its leader has confirmed or undone it.
 fn settle_skip<D: Declaration>(shared: &Shared<D>, log: &Stream) -> Result<(), Failure> {
     loop {
-        // Read this first, because replication may change the note until this replica leads.
+        // Read the role before the decisions. Otherwise, a replica that begins to lead in between could
+        // confirm decisions that replication has just replaced.
         let leads = shared.signals.leads.get();
         let decisions = Decisions::load(log)?;
         if !decisions.is_tentative {
@@ -149,7 +152,7 @@ fn confirm_skip<D: Declaration>(
 /// On a leader, waits until the standbys have its decisions. Returns false if the service is told to stop
 /// first.
 fn replicate_decisions<D: Declaration>(shared: &Shared<D>, streams: &Streams) -> bool {
-    // A standby that begins to lead during its run waits before it goes live instead.
+    // A standby needn't wait here. If it begins to lead later, it waits before it goes live.
     if !shared.signals.leads.get() {
         return true;
     }

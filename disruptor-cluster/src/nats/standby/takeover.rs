@@ -108,6 +108,8 @@ impl Takeover {
         if self.has_won {
             checkpoint.won = checkpoint.term_id();
         }
+        // The log may also name this node for a term that it won before a restart. Compare the name too,
+        // because a clone of the leader's disk passes `is_leader`.
         let is_this_node = checkpoint.is_leader() && leader.node == own_name;
         self.is_designated = is_this_node;
         if !is_this_node {
@@ -242,8 +244,9 @@ impl Standby<'_> {
         None
     }
 
-    /// Whether this replica is empty, although another node is known to have events. It must then not start
-    /// a new history. That node may still be opening its replica, and would miss the poll.
+    /// Whether this replica is empty, although another node is known to have events. This replica must then
+    /// not start a new history. A poll isn't enough to prevent that, because the other node may still be
+    /// opening its replica.
     fn lacks_expected_events(&self) -> bool {
         let is_blank = self.copy.checkpoint.leader.is_none() && self.copy.replica.next_sequence() == 0;
         is_blank && self.node.host.expects_events()
@@ -260,7 +263,7 @@ impl Standby<'_> {
     /// Whether the log seems to be lost, but this node hasn't looked a second time yet. The first response
     /// may have come from a NATS server that was still catching up.
     fn doubts_loss_of_log(&self) -> bool {
-        // A replica that needs a snapshot is detached from the log, whatever the log contains.
+        // A replica that needs a snapshot is detached even if the log is intact, so it shows no loss.
         let seems_lost = self.is_detached && !self.copy.checkpoint.needs_snapshot;
         seems_lost && !self.takeover.has_rechecked
     }
@@ -291,6 +294,7 @@ impl Standby<'_> {
                 self.takeover.not_before = Instant::now() + RETRY_DELAY;
                 self.must_check_log = true;
                 self.takeover.is_blocked = true;
+                // The replica is empty, so the first event that it lacks is 0.
                 self.problem = Some(Error::Gap { next: 0 }.to_string());
             }
             Obstacle::NotReady => self.takeover.not_before = Instant::now() + REJECTED_BID_DELAY,
@@ -309,7 +313,9 @@ impl Standby<'_> {
     /// Gives the other nodes a head start in the election.
     fn give_way(&mut self) {
         let lease = self.node.lease();
-        let delay = if self.exited_leader().is_some() { HEAD_START.min(lease / 4) } else { lease / 4 };
+        // All standbys notice the leader's exit at nearly the same time, so a short head start is enough.
+        let has_leader_exited = self.exited_leader().is_some();
+        let delay = if has_leader_exited { HEAD_START.min(lease / 4) } else { lease / 4 };
         self.takeover.has_given_way = true;
         self.takeover.not_before = Instant::now() + delay;
     }
@@ -329,7 +335,9 @@ impl Standby<'_> {
         };
         let candidate = self.show_candidate(is_rebuild);
         let lease = self.node.lease();
-        let timeout = if candidate.has_quorum() || is_rebuild { lease / 3 } else { lease / 15 };
+        // Wait longer if the result depends on the other replicas' votes.
+        let needs_votes = candidate.has_quorum() || is_rebuild;
+        let timeout = if needs_votes { lease / 3 } else { lease / 15 };
         let responses = candidate.poll(&self.node.rpc, timeout).await;
         self.end_poll(&responses);
         Ok(PollResult { candidate, responses, last_record })
@@ -379,6 +387,7 @@ impl Standby<'_> {
         }
         // Whether or not this node wins, read the log afterwards to find out who leads.
         self.must_check_log = true;
+        // The next attempt must confirm a loss of the log again.
         self.takeover.has_rechecked = false;
     }
 
@@ -391,8 +400,10 @@ impl Standby<'_> {
             return Decision::Withdraw { problem: None };
         }
         let problem = match verdict {
+            // Another replica goes first. That is a problem only while this one can't follow the log.
             Verdict::Defer if self.is_detached => Some(Error::Log),
             Verdict::Defer => None,
+            // Whatever the votes are, a rebuild from this replica could lose acknowledged events.
             _ if has_missed_progress => Some(Error::Gap { next: self.copy.checkpoint.next }),
             Verdict::Missing(missing) => Some(Error::NoQuorum { pipeline: self.node.name.clone(), missing }),
             Verdict::Stand => return Decision::Bid,
@@ -408,7 +419,8 @@ impl Standby<'_> {
         poll.candidate.is_outrun(&poll.responses, stamp, is_unread)
     }
 
-    /// Whether the log's record with these headers and this number is news to this replica.
+    /// Whether the log's record with this `stamp` and this `number` comes after this replica's last record.
+    /// A record that this node has written itself doesn't count.
     fn is_unread(&self, stamp: &Stamp, number: u64) -> bool {
         let is_own_bid = stamp.term().is_some_and(|term| Some(term.id) == self.takeover.bid);
         if is_own_bid {
@@ -433,7 +445,9 @@ impl Standby<'_> {
     /// Writes this node's claim to leadership, which succeeds only if the log still ends with the record
     /// `after`. Returns whether this node has won.
     async fn bid(&mut self, term: Term, after: u64) -> Result<bool, Error> {
+        // A designation lasts for only one bid.
         self.takeover.is_designated = false;
+        // No majority can have caught up with a term that is only beginning.
         let commit = self.copy.is_quorum.then(|| Commit { next: self.copy.promised(), has_majority: false });
         let record = self.leader_record(&term)?;
         tracing::debug!(pipeline = self.node.name, epoch = term.ballot.epoch, term.is_rebuild, "taking over");
@@ -457,15 +471,15 @@ impl Standby<'_> {
     fn leader_record(&self, term: &Term) -> Result<Record, Error> {
         let settings = self.node.cluster.settings();
         let checkpoint = &self.copy.checkpoint;
-        // Start at the oldest retained event or later, because retention may have removed events before they
-        // reached the log.
-        let logged_end = checkpoint.next.max(self.copy.stream.first_sequence()?);
+        // Unless the log is rebuilt, the term continues after the log's last event. It skips any events that
+        // retention has removed before they reached the log.
+        let next_to_log = checkpoint.next.max(self.copy.stream.first_sequence()?);
         Ok(Record::Leader(Leader {
             epoch: term.ballot.epoch,
             node: settings.node.clone(),
             instance: checkpoint.instance,
             url: settings.url.clone(),
-            next: if term.is_rebuild { term.basis.end } else { logged_end },
+            next: if term.is_rebuild { term.basis.end } else { next_to_log },
         }))
     }
 
@@ -486,7 +500,8 @@ impl Standby<'_> {
     /// `after`.
     fn begin_own_term(&mut self, term: &Term, after: u64, record: &Record, stamp: &Stamp) {
         let checkpoint = &mut *self.copy.checkpoint;
-        // Accept the term while the checkpoint still has its last record in the previous log.
+        // Accept the term before `log` changes, because `accept` saves the old number for later elections.
+        // The old leader stays until `advance_past` replaces it.
         checkpoint.accept(checkpoint.leader.clone(), Some(term.clone()));
         checkpoint.log = after;
         checkpoint.won = term.id;
@@ -550,5 +565,6 @@ impl PollResult {
 /// when a running VM is cloned.
 fn random_id() -> u64 {
     use rand::TryRng;
+    // The id is at least 1, because 0 stands for no term.
     rand::rngs::SysRng.try_next_u64().unwrap_or_else(|_| fastrand::u64(..)).max(1)
 }

@@ -113,16 +113,16 @@ impl Replica {
             };
             quiet_timer.restart_if_written(wal_end);
 
-            // The last entry that a new checkpoint would cover, and the last that the stored one covers.
-            let (coverable, covered) = {
+            // A new checkpoint would cover the entries up to `last_settled`.
+            let (last_settled, last_checkpointed) = {
                 let state = machine.state();
                 (state.settled().last, state.checkpointed)
             };
             if checkpoint_timer.is_due(total_bytes) {
                 checkpoint_timer = CheckpointTimer::start(total_bytes);
-                // Purging stays one checkpoint behind, for the followers of the next leader.
-                last_purgeable = covered;
-                if coverable != covered {
+                // Purge only up to the old checkpoint, so that the next leader's followers need no snapshot.
+                last_purgeable = last_checkpointed;
+                if last_settled != last_checkpointed {
                     self.store_checkpoint().await;
                 }
             }
@@ -131,7 +131,7 @@ impl Replica {
             let is_large = takes_too_much(memory);
             self.purge(next_index(last_purgeable), is_large).await;
 
-            let is_all_purged = machine.log.state().purged == coverable;
+            let is_all_purged = machine.log.state().purged == last_settled;
             if is_all_purged && quiet_timer.is_quiet() {
                 return;
             }
@@ -184,8 +184,9 @@ impl Replica {
         }
         if end > next_index(self.machine.log.state().purged) {
             tracing::debug!(group = self.key.name, end, is_large, "purging the log");
-            // openraft purges only what its last snapshot covers, so the next turn may have to repeat this.
-            // An error means that it has stopped, which ends the run.
+            // openraft purges only what its last snapshot covers, so ask for a snapshot first. If that comes
+            // too late, the next turn repeats the purge. An error means that openraft has stopped, which ends
+            // the replica's run anyway.
             let _ = self.raft.trigger().snapshot().await;
             let _ = self.raft.trigger().purge_log(end - 1).await;
         }

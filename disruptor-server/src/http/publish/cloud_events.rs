@@ -264,6 +264,7 @@ pub(super) fn binary_data(body: Bytes, media: Media) -> Result<Events, ApiError>
 fn only_event(text: Bytes) -> Result<Events, ApiError> {
     let not_one_value = || ApiError::bad_request("the data of a CloudEvent must be one JSON value");
     let takes_text = false;
+    // The limit only bounds the memory for a body with many values.
     let max_events = 2;
     match Events::find_at_most(text, takes_text, max_events) {
         Ok(events) if events.len() == 1 => Ok(events),

@@ -34,6 +34,7 @@ pub(super) async fn read_index(
     match reading.await {
         Ok(Ok(sequence)) => Ok(sequence),
         Ok(Err(error)) if cluster.is_raft() => Err(ApiError::later(error.to_string())),
+        // A cluster on NATS has no linearizable queries, so a retry wouldn't help.
         Ok(Err(error)) => Err(ApiError::new(StatusCode::CONFLICT, error.to_string())),
         Err(_) => Err(ApiError::later("no majority has confirmed the leader within the timeout")),
     }

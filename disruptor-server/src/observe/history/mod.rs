@@ -84,9 +84,10 @@ impl Track {
     /// Adds a point to the hourly series, and brings the daily series up to date.
     fn put(&mut self, step: u64, point: Option<Point>) {
         self.hour.put(step, point, HOUR_POINTS);
-        // A step of the daily series spans `MERGED_POINTS` steps of the hourly one.
+        // Step N of the daily series is complete at step `N * MERGED_POINTS` of the hourly one.
         let last_complete_day_step = step / MERGED_POINTS;
-        if last_complete_day_step != self.day.end() {
+        let is_merged = last_complete_day_step == self.day.end();
+        if !is_merged {
             self.merge_into_day(last_complete_day_step);
         }
     }
@@ -181,7 +182,8 @@ impl History {
     /// the last call.
     pub(super) fn record(&mut self, now: SystemTime, elapsed: Duration, samples: &[Sample]) {
         let step = Self::step(now);
-        // The first interval after a start is shorter than a step, but its point stands for a whole step.
+        // A point stands for a whole step, so compute rates over at least that long. The first interval after
+        // a start is shorter.
         let seconds = elapsed.as_secs_f64().max(STEP_SECONDS as f64);
         let is_first_call = !self.has_looked;
         self.has_looked = true;

@@ -49,7 +49,8 @@ impl Serial {
         }
     }
 
-    /// Sends the body with these events. A failure that counts as two attempts is also kept in `uncounted`.
+    /// Sends the body, which holds these `events`. If a failure counts as two attempts, it is also kept in
+    /// `uncounted`, so that the next call of `finish` returns it a second time.
     fn send_body(&mut self, events: Events, headers: &EventHeaders) -> Result<(), Failure> {
         let sent = self.endpoint.send(&mut self.client, headers, &self.body);
         let Err(Unsent { failure, counts_twice }) = sent else { return Ok(()) };

@@ -105,8 +105,9 @@ impl<'a> Probe<'a> {
     /// Describes the value at which the path ends. A type that contains itself is described by a reference to
     /// its outer occurrence.
     fn describe(&self, kind: &str, names: Vec<String>, container: Option<&'static str>) -> Node {
-        match self.outer.iter().rev().position(|outer| Some(*outer) == container) {
-            Some(up) => Node { kind: format!("the type {} levels up", up + 1), names: vec![] },
+        let levels_between = self.outer.iter().rev().position(|outer| Some(*outer) == container);
+        match levels_between {
+            Some(between) => Node { kind: format!("the type {} levels up", between + 1), names: vec![] },
             None => Node { kind: kind.to_owned(), names },
         }
     }
@@ -183,7 +184,7 @@ impl<'de> Deserializer<'de> for Probe<'_> {
     }
 
     /// Goes straight to the inner value. A newtype is no step of the path, because the codec stores only that
-    /// value. If it contains itself, as in an option, the steps into that option end at `MAX_DEPTH`.
+    /// value. For a recursive newtype such as `struct A(Option<Box<A>>)`, `MAX_DEPTH` ends the recursion.
     fn deserialize_newtype_struct<V: Visitor<'de>>(
         self,
         _: &'static str,
@@ -201,9 +202,10 @@ impl<'de> Deserializer<'de> for Probe<'_> {
 
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Node> {
         let parts = self.enter("sequence", texts(&["[]"]), None)?;
-        // The sequence has one element. Unless the path leads into it, start behind it, so that the visitor
-        // sees an empty sequence.
-        let next = if parts.target.is_some() { 0 } else { 1 };
+        // The visitor gets one element if the path leads into the sequence. Otherwise, `next` starts past
+        // that element, and the sequence looks empty.
+        let path_leads_inside = parts.target.is_some();
+        let next = if path_leads_inside { 0 } else { 1 };
         visitor.visit_seq(Parts { next, ..parts })
     }
 
@@ -319,7 +321,7 @@ impl<'de> MapAccess<'de> for Entries<'_> {
             // No key is made first, because the key's type might reject it.
             value.deserialize(self.0.part(VALUE_PART))?;
         }
-        // A probe that finds the end of its path returns the description as an error, so this one hasn't.
+        // A successful probe returns its description as an error. Getting here means that it has found none.
         Err(Node::unknown())
     }
 }
