@@ -76,8 +76,9 @@ impl Snapshot {
         } else {
             Letters { stored: source.dead_letters(0, usize::MAX)?, has_more: false }
         };
+        // The page begins at letter 0, so its length is the number of the next letter.
         let next_letter = has_more.then_some(stored.len() as Sequence);
-        let term = TermSnapshot {
+        let term_snapshot = TermSnapshot {
             term: checkpoint.term.clone().expect("this node leads"),
             is_established: checkpoint.is_ranked(),
             checksum: checkpoint.checksum,
@@ -85,9 +86,9 @@ impl Snapshot {
             dead_letters: stored,
         };
         // `TermSnapshot` encodes only the term's first fields, so the whole term follows as JSON.
-        let whole_term = serde_json::to_string(&term.term).expect("it is plain data");
+        let whole_term = serde_json::to_string(&term_snapshot.term).expect("it is plain data");
         // Newer fields follow `snapshot` as separate values, so that earlier versions can still decode it.
-        Ok(rpc::encode(&(snapshot, term, next_letter, whole_term)))
+        Ok(rpc::encode(&(snapshot, term_snapshot, next_letter, whole_term)))
     }
 
     /// Returns a snapshot of the leader's stream with only the fields that all versions can decode.

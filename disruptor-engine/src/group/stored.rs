@@ -271,8 +271,8 @@ impl Decoder<'_> {
 
     /// Reads the data of an extension, which is stored in the fields of a state.
     fn take_extension(&mut self) -> Option<Part> {
-        let [_, value, second_value, kind, _] = take(&mut self.rest)?;
-        // An extension uses up an index, too.
+        let [_unused_phase, value, second_value, kind, _unused_failures] = take(&mut self.rest)?;
+        // Extensions are numbered along with the states, so a placeholder keeps the later indexes right.
         self.states.push(State::default());
         match kind {
             SEALED_RUN => Some(Part::SealedRun(SealedRun { id: value, end: second_value.try_into().ok()? })),
@@ -357,10 +357,13 @@ pub(super) fn merge(state: &[u8], changes: &[u8]) -> Option<Vec<u8>> {
     // With the time of the save instead of the current time, the same changes always give the same bytes.
     let time = time_of_save(new_state)?;
     let (head, new_entries) = decode(new_state, Sequence::MAX, time)?;
+    // Old entries from the new frontier on are dropped, because those events count as unread.
     let (_, old_entries) = decode(state, head.frontier, time)?;
     let unchanged = old_entries.into_iter().filter(|(sequence, _)| outdated.binary_search(sequence).is_err());
     let open: BTreeMap<_, _> = unchanged.chain(new_entries).collect();
-    Some(encode(&head, open.into_iter(), 0, time))
+    // `decode` has counted the deadlines from 0.
+    let now = 0;
+    Some(encode(&head, open.into_iter(), now, time))
 }
 
 /// Reads what `encode_changes` wrote: the sequences whose entries are outdated, in ascending order, and an
@@ -392,11 +395,13 @@ fn time_of_save(mut state: &[u8]) -> Option<SystemTime> {
 pub(super) fn sealed(bytes: &[u8], next: Sequence, end: Sequence) -> Option<Vec<u8>> {
     let time = SystemTime::now();
     let (mut head, open) = decode(bytes, next.min(end), time)?;
-    let runs_before = head.sealed.clone();
+    let sealed_before = head.sealed.clone();
     seal(&mut head.sealed, head.run, end);
     let loses_events = end < next;
-    let needs_change = loses_events || head.sealed != runs_before;
-    needs_change.then(|| encode(&head, open.into_iter(), 0, time))
+    let needs_change = loses_events || head.sealed != sealed_before;
+    // `decode` has counted the deadlines from 0.
+    let now = 0;
+    needs_change.then(|| encode(&head, open.into_iter(), now, time))
 }
 
 /// Returns the state for a group in a restored stream, or `None` if `bytes` can't be decoded. The restored
@@ -405,16 +410,18 @@ pub(super) fn sealed(bytes: &[u8], next: Sequence, end: Sequence) -> Option<Vec<
 pub(crate) fn restored(bytes: &[u8], end: Sequence) -> Option<Vec<u8>> {
     let time = SystemTime::now();
     let (head, open) = decode(bytes, end, time)?;
-    let release = |(sequence, state): (Sequence, State)| match state.phase {
-        // This event is already acknowledged, and is finished as soon as its lease expires.
+    // `decode` has counted the deadlines from 0.
+    let now = 0;
+    let end_lease = |(sequence, state): (Sequence, State)| match state.phase {
+        // An acknowledged event must not be delivered again. Its lease expires now, which finishes it.
         Phase::Leased { lease, is_acked: true, .. } => {
-            (sequence, State { phase: Phase::Leased { lease, until: 0, is_acked: true }, ..state })
+            (sequence, State { phase: Phase::Leased { lease, until: now, is_acked: true }, ..state })
         }
         Phase::Leased { .. } => (sequence, State { phase: Phase::Waiting, ..state }),
         _ => (sequence, state),
     };
     let head = Head { run: Run::new(head.run.is_rerun), sealed: Vec::new(), ..head };
-    Some(encode(&head, open.into_iter().map(release), 0, time))
+    Some(encode(&head, open.into_iter().map(end_lease), now, time))
 }
 
 fn unix_millis(time: SystemTime) -> u64 {

@@ -94,7 +94,8 @@ impl ConsumerFiles {
 
     /// Replaces the files of the saved state in a consumer's directory, and removes those that `self` lacks.
     fn write_state(&self, directory: &Path) -> Result<(), Error> {
-        // The witness shows that a snapshot was written, so with it a removed snapshot would count as lost.
+        // A witness file records that a snapshot was written. Remove it first, or a snapshot that is removed
+        // below would count as lost.
         files::remove_witness(&directory.join(SNAPSHOT)).map_err(Error::io("change", directory))?;
         for name in [SNAPSHOT, SLOTS[0], SLOTS[1]] {
             let path = directory.join(name);
@@ -158,10 +159,11 @@ impl ConsumerFiles {
     /// Checks the two files in `SLOTS`, to which a state is saved in turn.
     fn find_flaw_in_slots(&self, directory: &Path) -> Option<Flaw> {
         let copies = SLOTS.map(|name| self.get(name).unwrap_or_default());
-        let damaged = slots::find_lost(copies)?;
-        let path = directory.join(SLOTS[damaged]);
-        let other_copy = copies[1 - damaged];
+        let damaged_index = slots::find_lost(copies)?;
+        let path = directory.join(SLOTS[damaged_index]);
+        let other_copy = copies[1 - damaged_index];
         if slots::is_intact(other_copy) {
+            // At most the last save is lost.
             Some(Flaw::Torn(path))
         } else {
             Some(Flaw::State(Error::Damaged { path, reason: "its checksum is wrong" }))

@@ -73,7 +73,9 @@ impl Replica {
     /// # Errors
     /// Fails like [`append`](Self::append).
     pub fn append_whole(&mut self, batch: &Batch) -> Result<(), PublishError> {
-        let is_atomic = batch.ends().len() > 1;
+        // A single event is all or nothing anyway.
+        let event_count = batch.ends().len();
+        let is_atomic = event_count > 1;
         self.write(batch, is_atomic)
     }
 
@@ -108,7 +110,8 @@ impl Replica {
             self.enqueue(queue, part, is_atomic)?;
             return Ok(());
         }
-        // The lock comes first, so that recovery forgets the ids of lost events only after they were added.
+        // Lock before enqueuing. Otherwise the journal could lose the events, and recovery could forget their
+        // ids before they are added here. Those ids would then stay known without their events.
         let mut ids = lock(&self.core.ids);
         let first = self.enqueue(queue, part, is_atomic)?;
         for (sequence, stored) in (first..).zip(part.iter()) {
@@ -186,11 +189,11 @@ impl Replica {
         let named = self.core.consumers.get_or_add(&state.consumer)?;
         group::replace(&self.core, &named.name, || named.save_snapshot(state.next, &state.bytes))?;
         if named.name == RETENTION_NOTE {
-            // Store the consumers' positions, because retention respects the stored ones. After a failure,
-            // the next retention note tries again.
+            // This state is the leader's decision on retention. Retention keeps the events that the stored
+            // positions need, so store the current ones. If that fails, the next decision tries again.
             let _ = self.core.consumers.store_moved();
-            let is_decided = true;
-            self.core.load_retention(is_decided);
+            let is_decided_by_leader = true;
+            self.core.load_retention(is_decided_by_leader);
         }
         Ok(())
     }
@@ -206,10 +209,10 @@ impl Replica {
             Err(Error::Taken { .. }) => return Ok(()),
             Err(error) => return Err(error),
         }
-        // Retention's note is stored like a consumer. Its removal is a decision of the leader too.
+        // The leader's decision on retention is stored like a consumer, so removing it changes retention.
         if name == RETENTION_NOTE {
-            let is_decided = true;
-            self.core.load_retention(is_decided);
+            let is_decided_by_leader = true;
+            self.core.load_retention(is_decided_by_leader);
         }
         Ok(())
     }

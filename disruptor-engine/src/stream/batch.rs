@@ -121,8 +121,8 @@ impl Batch {
     /// Whether this event and the next one are in the same [joined](Self::join) range.
     #[inline]
     pub(crate) fn is_joined(&self, sequence: Sequence) -> bool {
-        // Skip the ranges that are over before the next event.
         let next = sequence + 1;
+        // The ranges are sorted, so only the first one that ends after `next` can contain both events.
         let index = self.joined.partition_point(|events| events.end <= next);
         self.joined.get(index).is_some_and(|events| events.start <= sequence)
     }

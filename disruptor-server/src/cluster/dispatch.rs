@@ -34,7 +34,8 @@ fn respond_while_stopping(request: &[u8]) -> Vec<u8> {
             let is_lasting = false;
             wire::encode(&relay::Response::Err(("it stops".to_owned(), is_lasting)))
         }
-        // The other server can't decode this, and so asks again later.
+        // Without a body, the other server asks again later. Without even this byte, it would take this
+        // server for an earlier release.
         [wire::BACKFILL, ..] => vec![wire::BACKFILL],
         _ => Vec::new(),
     }

@@ -77,8 +77,10 @@ pub(super) fn prefers_json(headers: &HeaderMap) -> bool {
 /// Whether a request names server-sent events, and ranks nothing above them. A wildcard doesn't count:
 /// its sender expects a response that ends. `offers_json` says whether a page of JSON is an alternative.
 pub(super) fn prefers_event_stream(headers: &HeaderMap, offers_json: bool) -> bool {
-    let other = weight(headers, NDJSON).max(if offers_json { weight(headers, JSON) } else { 0.0 });
-    listed_weight(headers, EVENT_STREAM).is_some_and(|own| own > 0.0 && own >= other)
+    let ndjson_weight = weight(headers, NDJSON);
+    let json_weight = if offers_json { weight(headers, JSON) } else { 0.0 };
+    let Some(events_weight) = listed_weight(headers, EVENT_STREAM) else { return false };
+    events_weight > 0.0 && events_weight >= ndjson_weight.max(json_weight)
 }
 
 /// Whether a request's body holds CloudEvents together with their attributes.

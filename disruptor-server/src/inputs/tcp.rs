@@ -136,7 +136,8 @@ fn bind(input: &TcpInput, address: &Result<SocketAddr, Problem>, progress: &Prog
                 progress.wait(format!("cannot listen on {}: {error}; choose another address", input.bind))
             }
         }
-        if progress.sleep(5 * POLL_INTERVAL) {
+        let should_stop = progress.sleep(5 * POLL_INTERVAL);
+        if should_stop {
             return None;
         }
     }

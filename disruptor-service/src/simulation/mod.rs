@@ -339,6 +339,7 @@ impl<D: Declaration> Simulation<D> {
             Err(error) => panic!("{error}"),
         };
         self.prepare_second_process();
+        // A fault may not appear in every run, but a case that waits in real time is too slow to repeat.
         let runs = if case.pauses() { 1 } else { REPLAY_RUNS };
         for _ in 0..runs {
             self.run_case(&case, &mut Report::default())?;

@@ -218,8 +218,8 @@ impl Standby<'_> {
 
     /// Reads the next records or takes a step of catching up, and handles the errors that a standby survives.
     async fn attempt_read(&mut self) -> Result<AfterRead, Error> {
-        // Publish the lag before reading. The status after the next sync compares with the same heartbeat,
-        // and would show no lag however slow the disk is.
+        // Publish the lag before reading, because it is measured against the last heartbeat. After the read
+        // and its sync, this replica may have reached that heartbeat and show no lag, even with a slow disk.
         self.publish_status();
         match self.read_next().await {
             Ok(None) => Ok(AfterRead::Report),
@@ -243,8 +243,8 @@ impl Standby<'_> {
         if !has_caught_up {
             return false;
         }
-        // With room again, the node stops using its reserve of disk space. Only a reopened stream leaves that
-        // reserve free.
+        // If the disk has room again, this call makes the node give up its reserve of disk space. The stream
+        // can still fill that reserve until it is reopened.
         let has_room_again = self.node.check_room();
         has_room_again || self.node.healing.is_due_on_standby()
     }
@@ -318,7 +318,7 @@ impl Standby<'_> {
     fn may_be_needed_as_voter(&self) -> bool {
         let voters = self.copy.checkpoint.voters();
         let is_one_of_several = voters.len() > 1 && voters.has_name(self.node.own_name());
-        // Outdated voters may lack a vote of this replica, or of a former disk of this node.
+        // An outdated list may omit this node, although this replica or its former disk has a vote.
         is_one_of_several || !self.knows_voters
     }
 
@@ -374,27 +374,33 @@ impl Standby<'_> {
     /// Lets this replica try again to catch up from the leader of `term`, unless the last attempt has only
     /// just failed, or that leader's acknowledged events are known to differ.
     fn allow_catch_up(&mut self, term: Option<TermBeat>) {
+        // Earlier versions send no term, which counts as term 0.
         let term_id = term.map_or(0, |it| it.term);
         if self.diverged.is_some_and(|diverged| diverged.term == term_id) {
             return;
         }
+        // A divergence that was found in another term doesn't apply to this leader.
         self.diverged = None;
-        if self.join_failed.is_none_or(|time| time.elapsed() >= RETRY_DELAY) {
+        let has_just_failed = self.join_failed.is_some_and(|time| time.elapsed() < RETRY_DELAY);
+        if !has_just_failed {
             self.joins = true;
         }
     }
 
     /// Whether a heartbeat of this term restarts the election timeout.
     fn restarts_election_timeout(&self, term: Option<TermBeat>) -> bool {
-        match term {
-            // A replica that can't follow the log may still have to reject a new leader. So that leader
-            // counts only once a majority, or this replica, has accepted its term.
-            Some(it) if self.is_detached => it.is_established || it.term == self.copy.checkpoint.term_id(),
-            _ => true,
+        // Earlier versions send no term.
+        let Some(beat) = term else { return true };
+        if !self.is_detached {
+            return true;
         }
+        // This replica can't follow the log, and may still have to reject the new leader. Heartbeats
+        // therefore count only once a majority, or this replica, has accepted their term.
+        beat.is_established || beat.term == self.copy.checkpoint.term_id()
     }
 
-    /// Records that the leader was heard, and how far its log has got.
+    /// Records that the leader was heard, and how far its log has got. A replica that follows the log also
+    /// clears its last problem, and asks for a check of the log if that may have been rebuilt.
     fn record_beat(&mut self, beat: Beat, term: Option<TermBeat>) {
         if beat.log >= self.announced.number {
             self.announced = Mark { number: beat.log, checksum: term.and_then(|it| it.checksum) };
@@ -403,7 +409,7 @@ impl Standby<'_> {
         self.end = beat.next;
         if !self.is_detached {
             let checkpoint = &self.copy.checkpoint;
-            // The leader has a lower record number than this replica, although its epoch is later.
+            // In the same log, a leader of a later epoch wouldn't have fewer records than this replica.
             let log_may_be_rebuilt = beat.log < checkpoint.log && beat.epoch > checkpoint.epoch();
             self.must_check_log |= log_may_be_rebuilt;
             self.problem = None;
@@ -429,7 +435,9 @@ impl Standby<'_> {
         self.knows_voters = false;
         self.must_check_log = false;
         self.recent = None;
+        // Catch up from the leader instead, unless its acknowledged events are known to differ.
         self.joins = self.diverged.is_none();
+        // A win that was read from this log no longer counts.
         self.takeover.has_won = false;
     }
 
@@ -479,6 +487,7 @@ impl Standby<'_> {
         self.confirm()?;
         let is_at_end_of_log = is_attached && !self.is_behind();
         if is_at_end_of_log && self.copy.checkpoint.leader.is_some() {
+            // The replica has all that a leader has announced, so its voters and its stream are current.
             self.knows_voters = true;
             self.node.set_restored();
         }
@@ -491,12 +500,14 @@ impl Standby<'_> {
     /// most ten times in a lease.
     async fn acknowledge(&mut self, can_lead: bool) {
         let checkpoint = &self.copy.checkpoint;
+        // The leader learns this replica's end only if it has caught up with the term, and follows the log.
+        let reports_end = checkpoint.is_ranked() && !self.is_detached;
         let ack = Ack {
             node: self.node.own_name().to_owned(),
             ballot: checkpoint.ballot(),
             term: checkpoint.term_id(),
             log: checkpoint.log,
-            next: (checkpoint.is_ranked() && !self.is_detached).then_some(checkpoint.next),
+            next: reports_end.then_some(checkpoint.next),
             can_lead,
             is_leaving: self.node.leaves_until.is_some(),
             diverges_at: self.diverged.map(|diverged| diverged.from),
@@ -505,8 +516,8 @@ impl Standby<'_> {
             divergence: checkpoint.divergence.clone(),
             uses_reserve: self.node.room.uses_reserve,
         };
-        let is_repeated = self.owes_ack && self.acked_at.elapsed() >= self.node.lease() / 10;
-        if ack != self.acked || is_repeated {
+        let is_repeat_due = self.owes_ack && self.acked_at.elapsed() >= self.node.lease() / 10;
+        if ack != self.acked || is_repeat_due {
             self.node.rpc.ack(&ack).await;
             self.acked_at = Instant::now();
             self.acked = ack;
@@ -520,6 +531,7 @@ impl Standby<'_> {
         if self.is_detached {
             return Ok(());
         }
+        // `committed_end` can go back, as in a new term. Events that were `promised` must stay visible.
         let end = self.committed_end().max(self.copy.promised());
         Ok(self.copy.source.confirm(end)?)
     }
@@ -619,6 +631,7 @@ impl Standby<'_> {
         let mut problem = self.describe_problem();
         let heard_at = self.serving_leader_heard_at();
         if let Some(at) = heard_at {
+            // Even a heartbeat that has just arrived may be old, so the lag may be larger than it seems.
             if self.are_messages_late() && problem.is_none() {
                 problem = Some(LATE_MESSAGES.to_owned());
             }
@@ -628,7 +641,8 @@ impl Standby<'_> {
         let leader = if self.is_named_leader_outdated() { None } else { checkpoint.leader.as_ref() };
         let leader_runs = leader.is_some() && self.exited_leader().is_none();
         let is_available = problem.is_none() && heard_at.is_some() && leader_runs;
-        let lag = (self.end - checkpoint.next).max(0) as u64;
+        let announced_end = self.end;
+        let lag = (announced_end - checkpoint.next).max(0) as u64;
         self.node.publish_status(is_available, |status| {
             (status.leader, status.url) = leader.map(|it| (it.node.clone(), it.url.clone())).unzip();
             status.epoch = checkpoint.epoch();

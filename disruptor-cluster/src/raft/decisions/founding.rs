@@ -68,8 +68,10 @@ fn best_replica<'a>(key: &Key, own: &'a Standing, others: &'a [Standing]) -> &'a
 /// from.
 fn needed_responses(best: &Standing, census: Census) -> usize {
     match best.past {
+        // The stream wasn't replicated, so no other node has its events.
         Past::Local => 1,
-        // Any node may have the only copy of an acknowledged event.
+        // After replication, any node may have the only copy of an acknowledged event, so all must respond.
+        // After NATS, that includes every node that the settings name.
         Past::Nats(_) => census.all.max(census.named),
         Past::Raft(_) => census.all,
         // The replica has events, but has lost the checkpoint that said where they come from.

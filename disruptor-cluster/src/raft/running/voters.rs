@@ -27,12 +27,12 @@ const SURVEY_INTERVAL: Duration = Duration::from_secs(1);
 const KEEPS_REMOVED_AS_LEARNERS: bool = false;
 
 impl Replica {
-    /// Returns for how long a replica hasn't followed this leader, counted at most from `since`, when this
-    /// leader began to lead. Returns `None` if the replica follows now, or is the leader.
+    /// Returns how long a replica has been absent, or `None` if it follows this leader now, or is the leader.
+    /// `since` is when this leader began to lead, and the time before that doesn't count.
     pub(crate) fn absence(&self, id: ReplicaId, since: Instant) -> Option<Duration> {
         match self.watchers.borrow().get(&id) {
             _ if id == self.id => None,
-            Some(watcher) => watcher.left.map(|left| left.max(since).elapsed()),
+            Some(watcher) => watcher.left.map(|left_at| left_at.max(since).elapsed()),
             None => Some(since.elapsed()),
         }
     }
@@ -42,23 +42,23 @@ impl Replica {
     pub(crate) async fn keep_voters(self: Arc<Self>, node: Arc<Node>) {
         let mut watchers = self.watchers.subscribe();
         let since = Instant::now();
-        // Known only while the leader polls a learner.
+        // This is `Some` only if the last look has ended in a wait for a learner.
         let mut committed_at_last_look: Option<u64> = None;
         loop {
             let members = self.members();
-            let matched = self.matched();
+            let log_ends = self.matched();
             if !members.is_voter(self.id) {
-                // openraft lets a leader that has removed itself change nothing more.
+                // This leader has removed itself, so openraft allows it no further change.
                 return;
             }
-            // The voters of the list of pipelines change first, so a change that shows in a pipeline is
-            // complete.
+            // A pipeline's voters follow those of the list of pipelines. So by the time a pipeline shows a
+            // change, the list has completed it.
             let list_members = settled_list_members(&node);
             let role = self.group_role(list_members.as_ref());
 
             let committed = next_index(self.machine.log.state().committed);
-            let needed = entries_to_catch_up(committed, committed_at_last_look.take());
-            let has_caught_up = |id| matched.get(&id).is_some_and(|next| *next >= needed);
+            let needed_end = entries_to_catch_up(committed, committed_at_last_look.take());
+            let has_caught_up = |id| log_ends.get(&id).is_some_and(|end| *end >= needed_end);
             let present = self.present(&watchers.borrow_and_update(), role, has_caught_up);
 
             let gone = self.gone_members(&members, since);
@@ -132,16 +132,17 @@ impl Replica {
         present
     }
 
-    /// While this follower is behind, keeps asking the other servers for the ids of their replicas. Its own
-    /// members are old then, so only these ids can tell it that a voter has lost its replica. Runs for as
-    /// long as the replica does.
+    /// Keeps `surveyed_ids` current, for as long as the replica runs. A follower that is behind has an
+    /// outdated list of members. To notice a voter that has lost its replica, it must ask the other servers
+    /// for the ids of their replicas.
     pub(crate) async fn keep_surveying_while_behind(self: Arc<Self>) {
         let mut following = self.following.subscribe();
         let mut leader_end = 0;
         loop {
-            // Without a leader, the last leader's end still counts.
+            // Without a leader, keep the end that the last leader has reported.
             leader_end = following.borrow_and_update().end().unwrap_or(leader_end);
-            if self.machine.stream.committed() < leader_end {
+            let is_behind = self.machine.stream.committed() < leader_end;
+            if is_behind {
                 sleep(SURVEY_INTERVAL.max(self.turns.idle_interval())).await;
                 self.renew_surveyed_ids(leader_end).await;
             } else {

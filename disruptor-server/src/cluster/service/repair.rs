@@ -130,6 +130,7 @@ impl Repairer {
     /// reopened outputs until the keeper has checked them.
     fn withdraw_outputs(&self) {
         self.host.replica.set_outputs(OutputsState::Unchecked);
+        // This step back detaches the service. A `Restored` log waits for a check of its outputs.
         self.host.advance_log(LogState::Usable, LogState::Restored);
     }
 

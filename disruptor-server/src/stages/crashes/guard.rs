@@ -43,6 +43,7 @@ impl PipelineCrashes {
     /// guard writes markers if the previous process has crashed.
     pub(crate) fn guard(&self, stage: &str, committed: Sequence) -> CrashGuard {
         let id = StageId { pipeline: hash(&self.pipeline), stage: hash(stage) };
+        // The sequence of the stage's last crash, unless the stage has got past it since.
         let suspect = self.open.as_ref().and_then(|open| Some(lock(&open.state).pending(id)?.place.sequence));
         CrashGuard {
             open: self.open.clone(),
@@ -66,8 +67,10 @@ impl CrashGuard {
     ) -> Result<T, Failure> {
         let Some(open) = &self.open else { return run() };
         let place = Place { id: self.id, sequence };
-        let is_watched = open.crashes > 0 || self.suspect.get().is_some();
-        let _marker = if is_watched { self.admit(open, place, stopper)? } else { None };
+        let follows_crash = open.crashes > 0 || self.suspect.get().is_some();
+        // If the process dies in `run`, the marker traces a kill to this place, and the attribution traces a
+        // fatal signal.
+        let _marker = if follows_crash { self.admit(open, place, stopper)? } else { None };
         let _attribution = Attribution::new(&open.log, place);
         run()
     }
@@ -105,8 +108,9 @@ impl CrashGuard {
             if let Some(refusal) = self.refusal(open, &record) {
                 return Err(refusal);
             }
-            if record.place == place {
-                // This is the retry of what has crashed.
+            // This is false if the stage is only starting, and has crashed in another activity.
+            let is_retry_of_crash = record.place == place;
+            if is_retry_of_crash {
                 self.suspect.set(None);
                 return Ok(Some(open.mark_suspect(place, stopper)));
             }
@@ -114,8 +118,8 @@ impl CrashGuard {
         Ok(self.mark_if_needed(open, place, stopper))
     }
 
-    /// Sets a marker if the stage is still working off its backlog after a crash. Repeated crashes make it
-    /// mark more events.
+    /// Counts this event or activity, and sets a marker for it if needed. After one crash, the start of the
+    /// stage's backlog gets markers. After several crashes in a row, the whole backlog does.
     fn mark_if_needed<'a>(&self, open: &'a Open, place: Place, stopper: &Stopper) -> Option<Marker<'a>> {
         let earlier_tasks = self.begun_tasks.get();
         self.begun_tasks.set(earlier_tasks.saturating_add(1));
@@ -152,6 +156,7 @@ impl CrashGuard {
             Verdict::Cleared | Verdict::Suspect => None,
             Verdict::Paused if open.opened.elapsed() >= PAUSE => None,
             Verdict::Paused => Some(Failure::Halt(format!("{killed}; the stage will try once more"))),
+            // There was no fatal signal at this place, so only kills have halted the stage.
             Verdict::Halted if signals == 0 => Some(Failure::Halt(format!("{killed}; {remedy}"))),
             Verdict::Halted => Some(Failure::Halt(format!(
                 "the stage has crashed the server's process {stage_signals} times, the last time while \

@@ -50,7 +50,8 @@ impl SessionWriter {
         self.close_due(leading, nanos(now), max_sleep)
     }
 
-    /// If clients couldn't reconnect since the last round, moves their deadlines for doing so by that time.
+    /// Moves the ends of the grace periods by the time since the last round, if clients couldn't reconnect
+    /// during that time, or if the clock was set.
     fn make_up_for_pause(&mut self, ports: &Ports, now: u64) {
         let last_round = self.ran_at.unwrap_or(now);
         self.ran_at = Some(now);

@@ -197,8 +197,11 @@ impl Walk {
     /// Hashes a number, a `bool` or a `char` by its kind, its size in bytes, and its value.
     #[inline]
     fn number(&mut self, kind: Kind, bytes: usize, bits: u128) -> Hashed {
+        // `serialize_key` reads this, to recognise maps whose keys are numbers or `bool`s.
         self.was_number = kind != Kind::Char;
-        let hash = mix(kind as u64 | ((bytes as u64) << 8), bits as u64);
+        let kind_and_size = kind as u64 | ((bytes as u64) << 8);
+        let hash = mix(kind_and_size, bits as u64);
+        // Only a 128-bit number has an upper half.
         Ok(if bytes > 8 { mix(hash, (bits >> 64) as u64) } else { hash })
     }
 
@@ -219,7 +222,7 @@ impl Walk {
         }
         let is_ordered = match kind {
             Kind::Map => false,
-            // To serde, a hash set is a sequence too.
+            // To serde, a hash set is a sequence too, but its order is arbitrary and must never count.
             Kind::Sequence => self.keeps_order && !is_hash_set(self.type_name),
             _ => true,
         };
@@ -394,6 +397,7 @@ impl Text {
 
 impl Write for Text {
     fn write_str(&mut self, text: &str) -> fmt::Result {
+        // The final length is still unknown, so each piece goes to `start`, if it fits, and also to `long`.
         if let Some(room) = self.start.get_mut(self.length..self.length + text.len()) {
             room.copy_from_slice(text.as_bytes());
         }

@@ -130,7 +130,7 @@ pub fn encode_unchecked<F: Format, T: Serialize + DeserializeOwned>(
     value: &T,
     into: &mut Encoder<'_>,
 ) -> Result<(), BoxError> {
-    // Opting out matters only while values are checked, and a simulation checks all types anyway.
+    // Only `Mode::Checked` has a check to skip. A simulation checks even the types that have opted out.
     let skips_check = MODE.get() == Mode::Checked && !CHECKS_ALL_TYPES.get();
     if !skips_check {
         return encode::<F, T>(value, into);
@@ -186,9 +186,10 @@ pub(crate) fn encode_reply<'b>(
     reply: &impl Encode,
     is_checked: bool,
 ) -> Result<&'b [u8], String> {
+    // The `?` returns the description of a panic, and the last line returns the encoder's own error.
     let encoded =
-        catch(move || if is_checked { checked(|| buffer.encode(reply)) } else { buffer.encode(reply) });
-    encoded?.map_err(|error| error.to_string())
+        catch(move || if is_checked { checked(|| buffer.encode(reply)) } else { buffer.encode(reply) })?;
+    encoded.map_err(|error| error.to_string())
 }
 
 /// Implements `State::save`.
@@ -208,11 +209,13 @@ fn write_checked<F: Format, T: Serialize + DeserializeOwned>(
     let fingerprint = Walk::new(F::IS_HUMAN_READABLE).fingerprint(value)?;
     let start = into.len();
     F::write(value, &mut *into)?;
-    let read = catch(|| F::read::<T>(&into[start..])).map_err(|panic| format!("its decoder {panic}"))?;
-    match &read {
-        Ok(read) if Walk::new(F::IS_HUMAN_READABLE).fingerprint(read)? == fingerprint => Ok(()),
-        _ => Err(explain::<F, T>(value, read)),
-    }
+    let read_result =
+        catch(|| F::read::<T>(&into[start..])).map_err(|panic| format!("its decoder {panic}"))?;
+    let reads_back_same = match &read_result {
+        Ok(copy) => Walk::new(F::IS_HUMAN_READABLE).fingerprint(copy)? == fingerprint,
+        Err(_) => false,
+    };
+    if reads_back_same { Ok(()) } else { Err(explain::<F, T>(value, read_result)) }
 }
 
 /// Builds the error for a value that doesn't read back the same. `read` is the result of decoding the bytes

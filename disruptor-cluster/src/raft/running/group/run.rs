@@ -239,11 +239,14 @@ impl Group {
                 Order::Reopen(repair) => Woken::End(Ok(Next::Open(repair))),
                 Order::HandOver(to) => Woken::HandOver(to),
             },
+            // The disk has turned out to be a copy, and has taken a new id.
             _ = run.disk.changed() => Woken::End(Ok(Next::Open(Repair::Nothing))),
             changed = run.metrics.changed() => match changed {
                 Ok(()) => Woken::Turn,
+                // openraft has stopped.
                 Err(_) => Woken::End(run.failure()),
             },
+            // Activity in the log wakes an idle group. An active one has its next turn soon anyway.
             () = run.store.machine.log.activity().group.notified(), if !is_active => {
                 run.hurry();
                 Woken::Turn

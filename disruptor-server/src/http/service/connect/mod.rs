@@ -197,7 +197,8 @@ async fn serve(peer: &Peer, socket: &mut Socket, may_call: Result<(), ApiError>)
     let credit = write_welcome(peer, socket, &inbox, &calls);
     let silence = write_session_state(peer, socket, &inbox, &calls);
     let _counted = peer.service.count_connection();
-    // A shutdown wakes the exchange too, because `stopped` still holds this task's waker.
+    // The exchange checks for a shutdown only when it is polled. `stopped` makes that happen: it still holds
+    // this task's waker from the `select!` above.
     let mut exchange = Exchange::new(peer, socket, inbox, calls, credit, silence);
     let end = poll_fn(|context| exchange.poll(context)).await;
     if matches!(end, End::Failed(_)) {
@@ -217,6 +218,7 @@ async fn accept_hello(
     let waited = tokio::time::timeout(peer.app.settings().limits.pause.0, first_message).await;
     let Ok(received) = waited else { return Err(End::Idle) };
     let hello = peer.identify(inbox.begin(received?)?);
+    // An error of `open` ends the connection, but a client that may only query stays connected.
     let calls: CallsOrForbidden = match may_call {
         Ok(()) => Ok(Box::pin(open(peer, hello)).await?),
         Err(forbidden) => Err(forbidden),
