@@ -36,7 +36,7 @@ pub(super) struct Output<M: MessageType> {
     room: usize,
     when_full: WhenFull,
     shared: Arc<Shared>,
-    /// The message that caused the agent's most recent output.
+    /// The message that caused the agent's most recent output, or -1.
     cause: Sequence,
     /// The number of messages that the agent has published for `cause` in this attempt.
     index: usize,
@@ -75,6 +75,7 @@ impl<M: MessageType> Output<M> {
             room: settings.outbox_messages,
             when_full: settings.when_full,
             shared,
+            // In `cause` and `failed`, -1 stands for no message.
             cause: -1,
             index: 0,
             failed: -1,
@@ -106,18 +107,19 @@ impl<M: MessageType> Output<M> {
 
     /// Records how many outputs the current cause has had, so that its retry doesn't publish them again.
     fn record_failed_outputs(&mut self) {
-        let has_outputs = self.cause >= 0;
-        if !has_outputs {
+        let has_current_cause = self.cause >= 0;
+        if !has_current_cause {
             return;
         }
-        if self.failed == self.cause {
+        let has_failed_before = self.failed == self.cause;
+        if has_failed_before {
             // An earlier attempt may have got further than this one.
             self.failed_outputs = self.failed_outputs.max(self.index);
         } else {
             self.failed = self.cause;
             self.failed_outputs = self.index;
         }
-        // This makes the retry number its outputs from 0 again.
+        // Clear the cause, so that `publish` numbers the retry's outputs from 0 again.
         self.cause = -1;
     }
 
@@ -242,11 +244,10 @@ impl<M: MessageType> Output<M> {
 
     /// Keeps the receipt of the last output, which also stands for the earlier outputs in the same journal.
     fn remember(&mut self, receipt: Receipt) {
-        // If the journal was reopened in between, only the previous receipt can tell of the earlier outputs.
-        if let Some(previous) = self.last_receipt.take_if(|previous| previous.is_of_other_journal(&receipt))
-            && previous.wait().is_err()
-        {
-            self.has_lost = true;
+        let from_before_reopening = self.last_receipt.take_if(|it| it.is_of_other_journal(&receipt));
+        if let Some(previous) = from_before_reopening {
+            // The new receipt can't show whether the earlier outputs were lost, so find that out now.
+            self.has_lost |= previous.wait().is_err();
         }
         self.last_receipt = Some(receipt);
     }
@@ -358,12 +359,12 @@ impl<M: MessageType> Output<M> {
         }
     }
 
-    /// Returns the error, after setting `is_excused` if the current message isn't at fault. The error then
-    /// doesn't count as a failed attempt.
+    /// Sets `is_excused` if the error isn't the current message's fault, so that it doesn't count as a failed
+    /// attempt. Returns the error unchanged.
     fn excuse(&mut self, error: PublishError) -> PublishError {
         let is_unrelated_to_message = match error {
             PublishError::Unavailable { .. } | PublishError::Closed => true,
-            // In an in-memory engine, the agent itself may be what keeps the ring full.
+            // In an in-memory engine, the agent itself may keep the ring full, so waiting may not help.
             PublishError::Full => !self.publisher.is_in_memory(),
             _ => false,
         };

@@ -39,8 +39,8 @@ impl StreamCore {
         self.synced.load(Ordering::Acquire)
     }
 
-    /// Whether the stream has stopped writing to disk. Call this before [`synced`](Self::synced), to get the
-    /// final value.
+    /// Whether the stream has stopped writing to disk. Once this has returned true, [`synced`](Self::synced)
+    /// returns its final value.
     pub(crate) fn has_written(&self) -> bool {
         // Acquire: pairs with the Release in `end`, so this thread sees the last events.
         self.has_written.load(Ordering::Acquire)
@@ -52,6 +52,7 @@ impl StreamCore {
         // Release: pairs with the Acquire in `has_written`.
         self.has_written.store(true, Ordering::Release);
         self.signal.wake_readers();
+        // A write-ahead log commits the events itself, so there is no consumer to wait for.
         let has_write_ahead_log = self.unwritten.is_some();
         if !has_write_ahead_log {
             self.wait_for_last_commits();
@@ -73,6 +74,7 @@ impl StreamCore {
         // Release: pairs with the Acquire in `synced`.
         self.synced.store(next, Ordering::Release);
         if self.confirmer.is_some() {
+            // The commit has to wait until the confirmer, a consumer, has replicated the events.
             self.signal.wake_readers();
         } else {
             self.commit(next);
@@ -99,6 +101,7 @@ impl StreamCore {
     /// outcome, and a journal that is blocked by `hold`.
     pub(crate) fn has_moved(&self, consumer: &Arc<Named>, position: Sequence) {
         if self.is_confirmer(consumer) {
+            // This consumer replicates the stream, so the events that it has passed are committed.
             self.latencies.commit(position);
             self.commit(position);
         }

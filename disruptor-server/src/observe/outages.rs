@@ -66,7 +66,8 @@ struct Grace {
 }
 
 impl Grace {
-    /// Returns what is left at `now`, if the pipeline has stayed as it was at the last check.
+    /// Returns the grace period that is left at `now`. The time since the last check uses it up if that check
+    /// found a problem, and otherwise restores it, up to `GRACE_TIME`.
     fn left_at(&self, now: Instant) -> Duration {
         let elapsed = now.saturating_duration_since(self.checked_at);
         if self.has_problem { self.left.saturating_sub(elapsed) } else { GRACE_TIME.min(self.left + elapsed) }
@@ -107,11 +108,11 @@ impl LastCheck {
         self.0.as_ref().is_some_and(|standings| standings.contains_key(name))
     }
 
-    /// Returns the standing with which a replica enters the check at `now`.
+    /// Returns a replica's standing (its grace period, if it has one) as the last check left it.
     fn standing_of(&self, name: &str, now: Instant) -> Standing {
         let Some(standings) = &self.0 else { return Standing::Starting };
-        // A new replica takes over the standing of the whole cluster, if there is one. So it gets no new
-        // grace period if it was opened during an outage of the cluster.
+        // A new replica inherits the standing of the entry `CLUSTER`, so that opening it doesn't hide an
+        // outage of the cluster. Without that entry, it gets a full grace period.
         match standings.get(name).or(standings.get(CLUSTER)) {
             Some(standing) => *standing,
             None => Standing::Running(Grace { left: GRACE_TIME, has_problem: false, checked_at: now }),
@@ -158,7 +159,8 @@ impl Detector {
         let mut last_check = lock(&self.last_check);
         let mut outages = BTreeMap::new();
         for (name, reason) in unopened {
-            if replicated.contains_key(&name) || last_check.has_replica(&name) {
+            let is_replica = replicated.contains_key(&name) || last_check.has_replica(&name);
+            if is_replica {
                 // An unopened replica gets the grace period too, because a replica is briefly closed whenever
                 // its leader or its definition changes.
                 let problem = replicated.entry(name).or_default();
@@ -167,7 +169,7 @@ impl Detector {
                 outages.insert(name, Outage { cause: Cause::Unopened, reason });
             }
         }
-        // The map is filled anew, which drops the pipelines that no longer exist.
+        // Update each replica's grace period. A new map leaves out the pipelines that no longer exist.
         let mut standings = BTreeMap::new();
         for (name, problem) in replicated {
             let standing = last_check.standing_of(&name, now).after_check(problem.is_some(), now);

@@ -166,6 +166,7 @@ impl Hosted {
     /// wait until the claim is dropped.
     pub(crate) async fn claim(&self, key: &str) -> Claim<'_> {
         loop {
+            // Listen before the attempt, so that a release right after the attempt isn't missed.
             let released = self.released.notified();
             {
                 let mut claimed = lock(&self.claimed);

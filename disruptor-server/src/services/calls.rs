@@ -196,6 +196,7 @@ impl<D: Declaration> TypedCalls<D> {
             }
             _ => (self.formats.show)(answer.value, message).map_err(Into::into),
         };
+        // The payload starts empty, and `show` then encodes the reply directly into the message.
         let frame = Frame::Reply(Outcome::reply(number, sequence, b""));
         frame.encode_with(message, show).map_err(|error| RequestError::Reply(sequence, error))
     }
@@ -282,8 +283,10 @@ impl<D: Declaration> Calls for TypedCalls<D> {
         for run in self.staged.chunk_by(|one, next| one.number + 1 == next.number) {
             let first = run[0].number;
             let inputs = run.iter().map(|call| &self.inputs[call.start..call.end]);
-            // A later frame may have acknowledged these calls, but each of them still gets its outcome.
-            if let Err(error) = self.connection.try_send(first, acknowledged.min(first), arrived, inputs) {
+            // A later frame may already have acknowledged this run's calls. Each of them must still get its
+            // outcome, so acknowledge only calls before the run.
+            let acknowledged_before_run = acknowledged.min(first);
+            if let Err(error) = self.connection.try_send(first, acknowledged_before_run, arrived, inputs) {
                 // This run and the later ones stay staged.
                 self.staged.drain(..admitted);
                 return Err(error);

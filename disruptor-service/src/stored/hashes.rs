@@ -69,7 +69,9 @@ impl Hashes {
 
     /// Notes that the entry with this sequence has scheduled or cancelled a call, which `change` describes.
     pub(crate) fn push_schedule(&mut self, sequence: Sequence, change: &[u8]) {
-        self.schedule.push_back((sequence, add(sequence.cast_unsigned(), change)));
+        let seed = sequence.cast_unsigned();
+        let hash = add(seed, change);
+        self.schedule.push_back((sequence, hash));
         self.digest.add_schedule(sequence, change);
     }
 
@@ -92,8 +94,8 @@ impl Hashes {
 
     #[inline]
     pub(crate) fn push(&mut self, sequence: Sequence, hash: u64) {
-        // Sequences can have gaps: if someone publishes a delayed event to the log, consumers skip its
-        // sequence.
+        // `values` needs one hash for each sequence, so fill a gap with 0. A gap arises if someone publishes
+        // a delayed event to the log, because consumers skip its sequence.
         while self.end() < sequence {
             self.values.push_back(0);
         }
@@ -186,7 +188,7 @@ impl Hashes {
     /// Fails if the record's entries have changed the scheduled calls in another way than on the leader.
     fn compare_schedule(&self, logged_at: Sequence, leader: &LeaderHashes<'_>) -> Result<(), Failure> {
         let LeaderHashes { from, to, .. } = *leader;
-        // Other stages than this build's have scheduled the calls of such early entries.
+        // Such early entries ran on different stages, so this build can't reproduce what they scheduled.
         if from < self.compares_schedule_from {
             return Ok(());
         }

@@ -36,8 +36,8 @@ impl Replica {
     /// Looks for a leader and follows it, whenever this replica doesn't lead. Runs for as long as the replica
     /// does.
     pub(crate) async fn keep_following(self: Arc<Self>, node: Arc<Node>) {
-        // When openraft starts, it renews the last leader's lease, and grants no votes until that ends. This
-        // serves only lease reads, which we don't use.
+        // When openraft starts, it renews the last leader's lease, and grants no votes until that ends. Only
+        // lease reads need that delay. We don't use them, so end the lease at once.
         self.end_lease().await;
         loop {
             self.wait_until(|| self.leading().is_none()).await;
@@ -103,6 +103,7 @@ impl<'a> Search<'a> {
     /// the replica leads, or has had a leader and lost it.
     async fn run(&mut self) {
         let replica = self.replica;
+        // The first survey prompts the other replicas to look for a leader too.
         let mut is_first = true;
         loop {
             self.peers.mark_unchanged();
@@ -171,9 +172,11 @@ impl<'a> Search<'a> {
     /// Stands for election if that is the step, and waits until the next survey is due.
     async fn stand_or_wait(&mut self, step: Step<'_>, own: &Standing, election_time: Duration) {
         let replica = self.replica;
-        // No leader is in sight, so let openraft grant votes again. A replica that reaches too few voters
-        // itself may still have the vote that another one needs.
-        if matches!(step, Step::Stand | Step::Wait | Step::Stuck) && replica.vote() == own.vote {
+        // `Stuck` counts too: this replica reaches too few voters, but another one may need its vote.
+        let has_found_no_leader = matches!(step, Step::Stand | Step::Wait | Step::Stuck);
+        // If the vote has changed since the survey, the lease may be that of a new leader.
+        if has_found_no_leader && replica.vote() == own.vote {
+            // openraft grants no votes while the last leader's lease lasts.
             replica.end_lease().await;
         }
         let with_pre_vote = true;
@@ -184,9 +187,9 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Updates `round_trip` from the time that a survey took. It falls by at most half each time.
+    /// Sets `round_trip` to the time that a survey took, but to at least half of its previous value.
     fn update_round_trip(&mut self, survey_time: Duration) {
-        // A survey that has waited for a silent node doesn't show how long messages queue on busy nodes.
+        // A survey waits one lease for a silent node. That time says nothing about the nodes that respond.
         let has_timed_out = survey_time >= self.node.endpoint.settings.lease;
         if !has_timed_out {
             self.round_trip = survey_time.max(self.round_trip / 2);
@@ -219,11 +222,12 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Returns which former leader the group leaves this election to.
+    /// Returns which replica is expected to lead again, after it has reopened for a change of settings. The
+    /// other replicas leave the election to it.
     fn returning_leader(&self, own: &Standing) -> ReturningLeader {
         match self.node.returns.awaited(&self.node.endpoint, &self.replica.key) {
             None => ReturningLeader::Nobody,
-            // A later term has begun since it led.
+            // A later term has begun since it led, so nobody waits for it any more.
             Some(leader) if leader.term < own.vote.term => ReturningLeader::Nobody,
             Some(leader) if leader.disk == own.member.disk => ReturningLeader::ThisReplica,
             Some(_) => ReturningLeader::Another,

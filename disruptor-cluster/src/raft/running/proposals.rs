@@ -178,7 +178,7 @@ impl Replica {
                     let Some(batches) = taken else { return Ok(()) };
                     for batch in batches {
                         let change = Change::Events(Events(batch));
-                        // A small batch travels alone.
+                        // A small batch costs mostly fixed overhead, so overlapping it doesn't pay.
                         max_flights = if change.bytes() < BULK_BYTES { 1 } else { MAX_IN_FLIGHT_BATCHES };
                         let proposed = Instant::now();
                         let flight = self.propose(vote, change).await?;
@@ -197,7 +197,7 @@ impl Replica {
     }
 
     /// Proposes the consumers' changes in rounds, and confirms the saved notes once they are committed.
-    /// Returns after the round that `events_committed` starts.
+    /// When `events_committed` is notified, this makes one last round and returns.
     async fn propose_consumers(
         &self,
         vote: Ballot,
@@ -210,7 +210,8 @@ impl Replica {
         let mut round = Round::Regular;
         loop {
             let current = self.current_versions(&notes);
-            if previous.is_none_or(|previous| current.has_changes_since(previous)) {
+            let has_changes = previous.is_none_or(|previous| current.has_changes_since(previous));
+            if has_changes {
                 backlog = self.propose_backlog(vote, backlog).await?;
                 assert!(backlog.is_empty(), "a note is confirmed only after its commit");
                 notes.confirm(current.saved_notes);
@@ -218,6 +219,7 @@ impl Replica {
             if round == Round::Last {
                 return Ok(());
             }
+            // Unlike `has_changes`, this also counts new events, because the consumers will soon handle them.
             let is_idle = previous == Some(current);
             interval = if is_idle { self.lengthen_interval(interval) } else { PROGRESS_INTERVAL };
             round = self.wait_for_round(interval, &notes, current.saved_notes, events_committed).await;

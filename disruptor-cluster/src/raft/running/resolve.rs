@@ -19,10 +19,10 @@ const REOPEN_TIMEOUT: Duration = Duration::from_secs(60);
 impl Replica {
     /// Makes this replica the only voter of a history that replaces all others.
     pub(crate) async fn resolve(&self, node: &Node) -> io::Result<()> {
-        // The operator's request implies that the absent peers are lost. A node on a copied disk then no
-        // longer waits for those peers before it votes.
+        // A node whose disk is a copy normally waits for its peers before it votes. The operator's request
+        // implies that the absent peers are lost, so stop waiting for them.
         self.endpoint.identity.note_lost_peers();
-        // Set the deadline before reading the list of pipelines, because that read can hang on the disk.
+        // The time to reopen counts from now, because `resolve_list` can hang while it reads from the disk.
         let deadline = Some(Instant::now() + REOPEN_TIMEOUT);
         if self.key == Key::REGISTRY {
             self.resolve_list(node, deadline).await
@@ -31,11 +31,10 @@ impl Replica {
         }
     }
 
-    /// Resolves the list of pipelines. It keeps the cluster's id if that can be found, and otherwise draws a
-    /// new id.
+    /// Begins a new history for the list of pipelines. The cluster's id comes from a replica that remembers
+    /// it, or else from the list's contents. If neither has it, a new id is drawn.
     async fn resolve_list(&self, node: &Node, deadline: Option<Instant>) -> io::Result<()> {
-        // A replica that has lost its checkpoint has forgotten the id. The other replicas or the contents of
-        // the list may still have it.
+        // A replica forgets the id when it loses its checkpoint.
         let has_forgotten_id = self.standing().lineage().is_none();
         let listed_id = if has_forgotten_id { node.listed_cluster().await? } else { None };
         let standings = Standings::gather(self).await;
@@ -44,7 +43,7 @@ impl Replica {
         Ok(())
     }
 
-    /// Resolves a pipeline. Fails if neither the node nor a replica knows the cluster's id.
+    /// Begins a new history for a pipeline. Fails if neither the node nor a replica knows the cluster's id.
     async fn resolve_pipeline(&self, node: &Node, deadline: Option<Instant>) -> io::Result<()> {
         let standings = Standings::gather(self).await;
         let cluster = node.cluster_id().or(standings.cluster_id()).ok_or_else(lost)?;

@@ -58,12 +58,14 @@ impl Replica {
 
     /// Whether every connected node has a replica that follows this one now.
     fn is_followed_by_all_peers(&self) -> bool {
+        // `watchers` lists the followers, including some that have `left`.
         let follows =
             |disk| self.watchers.borrow().values().any(|it| it.member.disk == disk && it.left.is_none());
         self.endpoint.peers.all().iter().all(|peer| follows(peer.member.disk))
     }
 
-    /// Returns the time between two surveys. A pipeline's grows with the node's number of groups.
+    /// Returns the time between two surveys. It is fixed for the list of pipelines. For a pipeline, it grows
+    /// with the node's number of Raft groups, to limit the node's wake-ups.
     fn survey_interval(&self) -> Duration {
         if self.key == Key::REGISTRY {
             SURVEY_INTERVAL

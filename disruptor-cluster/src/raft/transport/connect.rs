@@ -131,6 +131,7 @@ impl Endpoint {
     /// connection may be silent afterwards.
     async fn dial(self: &Arc<Self>, address: &str, silence: Duration) -> io::Result<(Socket, Greeting)> {
         let opening = self.world.dial(address).await?;
+        // This node greets first, so it can't have judged the peer's disk yet.
         let is_peer_outdated = false;
         let own = self.greeting(silence, is_peer_outdated);
         let (socket, peer) = exchange_greetings(opening, &own).await?;
@@ -147,12 +148,14 @@ impl Endpoint {
     /// Fails if the disk of this node, or of the peer that it has dialled, is an outdated copy. If the peer
     /// reports this node's disk as outdated, that disk takes a new id.
     fn check_disks(&self, own: &Greeting, peer: &Greeting) -> io::Result<()> {
+        // A greeting's `is_outdated` is about the disk of its receiver.
         let is_own_disk_outdated = peer.is_outdated;
         if is_own_disk_outdated {
             self.identity.renew(own.lineage.disk);
         }
-        // An outdated peer is told so only when it dials this node.
+        // This node's greeting is already sent, so an outdated peer is told only when it dials this node.
         let is_peer_outdated = !self.identity.admit(&peer.lineage);
+        // This node's disk may have taken a new id above, or because of another connection.
         if is_peer_outdated || self.has_new_id_since(own) {
             return Err(io::Error::other("one of the two disks is an outdated copy"));
         }
@@ -164,8 +167,8 @@ impl Endpoint {
         own.lineage.disk != self.identity.id()
     }
 
-    /// Fails if the peer belongs to another cluster, or has the id of this disk. In the second case, this
-    /// disk may take a new id.
+    /// Fails if the peer belongs to another cluster, or has the id of this disk. If two servers share the id,
+    /// and this disk is known to be a copy, it takes a new id.
     fn check(&self, peer: &Greeting) -> io::Result<()> {
         if peer.cluster != self.settings.cluster {
             let reason = format!("it belongs to the cluster `{}`", peer.cluster.escape_debug());
@@ -173,9 +176,9 @@ impl Endpoint {
         }
         if peer.lineage.disk == self.identity.id() {
             let is_other_server = peer.name != self.settings.node;
-            let knows_it_is_the_clone = is_other_server && self.identity.is_in_doubt();
-            // If this node doesn't know that, the other nodes tell the clone from its original.
-            if knows_it_is_the_clone {
+            // A disk is in doubt if its directory's birth time shows that it is a copy. Without that sign,
+            // the other nodes have to tell the clone from its original.
+            if is_other_server && self.identity.is_in_doubt() {
                 self.identity.renew(peer.lineage.disk);
             }
             return Err(io::Error::other("it is this server, or a clone of it"));

@@ -105,11 +105,11 @@ impl Cluster {
         local_end: Sequence,
     ) -> Result<(), Refusal> {
         let directory = self.pipelines.directory().join(name);
-        let end = self.halt_and_find_end(name)?;
+        let replica_end = self.halt_and_find_end(name)?;
         // While this server led alone, it may have acknowledged further events. If the disk is full, only
-        // Raft's log has them.
-        if end > local_end {
-            self.ensure_journal_reaches(name, end)?;
+        // Raft's log has them, and `store_as_local` removes that log.
+        if replica_end > local_end {
+            self.ensure_journal_reaches(name, replica_end)?;
         }
         // An error matters only if the conversion got far enough to register a replica.
         if let Err(error) = self.store_as_local(name, id, old)
@@ -130,9 +130,11 @@ impl Cluster {
 
     /// Halts the pipeline's replica, and returns the sequence at which its events end.
     fn halt_and_find_end(&self, name: &str) -> Result<Sequence, Refusal> {
+        // A halted replica has no status, so read it first.
         let reported_end = self.status(name).map_or(0, |status| status.next);
         let stream = self.pipelines.get(name).map(|hosted| hosted.pipeline.stream().clone());
         self.halt(name, Duration::ZERO)?;
+        // The stream also knows of commits since that status, but only an open pipeline has a stream.
         let committed_end = stream.map_or(0, |it| it.committed());
         Ok(committed_end.max(reported_end))
     }
@@ -159,9 +161,8 @@ impl Cluster {
         }
         let replicated = read_definition(&directory).ok();
         replace_definition(&directory, replicated.as_ref(), old)?;
-        // The replica's record goes last. If the server crashes before, the record makes the conversion
-        // resume with the same id. Once it is gone, no file may name that id, and a replicated definition
-        // would never be opened.
+        // Remove the replica's record last, so that the conversion resumes if the server crashes above. In
+        // the other order, a crash could leave an obsolete id, or a replicated definition that never opens.
         unmark(&directory)
     }
 

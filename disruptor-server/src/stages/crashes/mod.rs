@@ -103,7 +103,8 @@ impl Crashes {
             records::store(directory, &records);
         }
         signals::install();
-        // Suspects count as one crash, so that the stages keep writing down which event they are handling.
+        // After a crash, the stages write down which event they are handling. They must keep doing so while
+        // an event is still suspected of a crash, so count at least one crash then.
         let crashes = if has_suspects(&records) { crashes.max(1) } else { crashes };
         let open = Arc::new(Open::new(directory, log, crashes, records));
         *lock(&self.0) = Some(Arc::clone(&open));

@@ -76,7 +76,7 @@ impl Endpoint {
     fn post(&self, client: &mut Client, own: &EventHeaders, body: &[u8]) -> Result<Response<Vec<u8>>, Error> {
         let mut headers = self.headers.clone();
         for (name, value) in own.iter() {
-            // A configured header wins, except over the headers with the sequences.
+            // A configured header wins, unless it is the one for the events' first or last sequence.
             let is_overridden = is_overridable(name) && self.headers.contains_key(name);
             if !is_overridden {
                 headers.insert(name, value.clone());
@@ -94,8 +94,8 @@ impl Endpoint {
         body: &[u8],
     ) -> Result<(), Unsent> {
         match self.post(client, headers, body) {
-            // The client hadn't checked that this connection stays open. So the events needn't be the cause:
-            // the target may have closed an idle connection, or may be down behind a proxy.
+            // The target may have closed an idle connection, or may be down behind a proxy. To rule that out,
+            // resend on a verified connection: a new one that the client has seen to stay open.
             Err(Error::Broken { is_verified: false, .. }) => self.resend(client, headers, body),
             sent => self.judge(sent).map_err(Unsent::from),
         }

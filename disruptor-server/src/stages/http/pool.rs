@@ -116,6 +116,7 @@ impl Drop for Pool {
     fn drop(&mut self) {
         let mut state = lock(&self.0.state);
         state.requests.clear();
+        // The threads take a missing stopper as the sign to end.
         let stopper = state.stopper.take();
         drop(state);
         drop(stopper);
@@ -136,7 +137,7 @@ impl State {
     }
 
     /// Reserves the memory for one more thread. Returns false if other stages are waiting for memory, or if
-    /// the budget has no room. Neither prevents the first thread.
+    /// the budget has no room. The first thread reserves nothing, so it is always allowed.
     fn try_reserve_thread(&mut self) -> bool {
         if self.threads > 0 && self.is_contended() {
             return false;
@@ -164,14 +165,14 @@ impl Shared {
             let result = catch_unwind(send)
                 .unwrap_or_else(|_| Err(Failure::Attempt("the HTTP client panicked".to_owned()).into()));
             let mut state = lock(&self.state);
-            // An earlier result that hasn't been collected has already woken the supervisor.
-            let stopper = if state.results.is_empty() { state.stopper.clone() } else { None };
+            // The stopper wakes the supervisor. If a result is already waiting, that one has woken it.
+            let waker = if state.results.is_empty() { state.stopper.clone() } else { None };
             state.results.push((request.sequence, result));
             state.busy -= 1;
             drop(state);
             self.has_result.notify_one();
-            if let Some(stopper) = stopper {
-                stopper.wake();
+            if let Some(waker) = waker {
+                waker.wake();
             }
         }
     }

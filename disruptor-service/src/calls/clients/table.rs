@@ -86,12 +86,13 @@ impl<R> Client<R> {
     /// Drops the calls below this number, and returns the bytes that were freed.
     #[inline]
     fn acknowledge(&mut self, below: u64) -> usize {
-        let recent_calls = self.calls.len();
+        let calls_before = self.calls.len();
         let count = self.calls.partition_point(|call| call.number < below);
         let freed_bytes: usize = self.calls.drain(..count).map(|call| call.bytes).sum();
         self.bytes -= freed_bytes;
-        // Give back the room of a past burst, but keep what the client's recent calls have needed.
-        if self.calls.capacity() > 64 + 8 * recent_calls {
+        // Free the capacity that a past burst has left, once it is far more than the client now needs.
+        let max_kept_capacity = 64 + 8 * calls_before;
+        if self.calls.capacity() > max_kept_capacity {
             self.calls.shrink_to_fit();
         }
         freed_bytes
@@ -155,9 +156,9 @@ impl<R> Stored<R> {
     where
         R: disruptor_journal::Encode,
     {
-        let is_checked = true;
+        let must_read_back = true;
         let (kind, bytes) = match &self.reply {
-            Ok(reply) => match encode_reply(buffer, reply, is_checked) {
+            Ok(reply) => match encode_reply(buffer, reply, must_read_back) {
                 Ok(bytes) => (REPLIED, bytes),
                 // The reply can't be encoded, or wouldn't read back the same.
                 Err(_) => (UNAVAILABLE, &[][..]),
@@ -295,7 +296,7 @@ impl<R> Clients<R> {
     }
 
     /// Stores the reply to the call at `stamp`. `reply` is `None` if the call was skipped, and `reply_bytes`
-    /// is its encoded size.
+    /// is its encoded size. `call` is `None` if the call is from the same client as the previous entry.
     #[inline(always)]
     pub(crate) fn push(
         &mut self,
@@ -304,7 +305,6 @@ impl<R> Clients<R> {
         reply: Option<R>,
         reply_bytes: usize,
     ) {
-        // An entry that names no client is the next call of the previous entry's client, the current one.
         if let Some(call) = call {
             self.make_current(call, stamp);
         }
@@ -315,8 +315,8 @@ impl<R> Clients<R> {
                     self.stored_bytes -= client.shed(MAX_CLIENT_BYTES / 4 * 3);
                 }
             }
-            // The service has started from a snapshot in the middle of a client's calls, and that snapshot
-            // lacked the client. So the client counts as forgotten.
+            // The previous entry's client is unknown, because the service has started in the middle of its
+            // calls, from a snapshot that lacked it. So that client counts as forgotten.
             _ => self.forgotten = stamp.sequence,
         }
     }
@@ -333,7 +333,7 @@ impl<R> Clients<R> {
         let mut client = known.unwrap_or(Client::new(call.number, call.number, no_call));
         self.stored_bytes -= client.acknowledge(call.acknowledged);
         client.next = call.number;
-        // `push` takes a call only if it directly follows the current client's last one.
+        // Pretend that the previous entry was this client's too, because `push` stores a reply only then.
         client.last.sequence = stamp.sequence - 1;
         self.current = Some((call.client, client));
 
@@ -365,13 +365,13 @@ impl<R> Clients<R> {
     /// is nearly full.
     #[cold]
     pub(crate) fn forget(&mut self, now: u64) {
-        // Clients with many large replies must not push out the others, so they lose their own first.
+        // Drop the oldest replies of the largest clients first, so that these don't push out the others.
         if self.stored_bytes > MAX_STORED_BYTES {
             self.shed_to_small_shares();
         }
         for (last_call, id) in self.others_by_last_call() {
             let has_expired = now.saturating_sub(last_call.time) >= CLIENT_TIMEOUT_NANOS;
-            // Sorting visits every client, so go on until there is room for many new ones.
+            // Free more than the bare minimum, so that the costly sort isn't needed again soon.
             if !has_expired && !self.is_nearly_full() {
                 break;
             }
@@ -398,8 +398,8 @@ impl<R> Clients<R> {
     /// Returns what a new connection needs to answer the calls that the client `id` sends again. Fails if the
     /// table doesn't know the client, but may have forgotten some of its unanswered calls.
     ///
-    /// The client sent all its unanswered calls after it saw the sequence `since`, which is `None` if it has
-    /// no such calls. The table includes the entries below `end`.
+    /// All of the client's unanswered calls come after the sequence `since`. It is `None` if there are no
+    /// such calls. The table includes the entries below `end`.
     pub(crate) fn resume(
         &self,
         id: u128,
@@ -411,14 +411,14 @@ impl<R> Clients<R> {
     {
         // The table doesn't know whom it has forgotten, so any forgotten call after `since` may be one of
         // this client's unanswered calls.
-        let is_in_doubt = since.is_some_and(|since| self.may_have_forgotten_call_after(since, end));
+        let may_be_forgotten = since.is_some_and(|since| self.may_have_forgotten_call_after(since, end));
         let without_calls =
             Resumed { next: 0, forgotten_below: 0, forgotten: self.forgotten, end, calls: VecDeque::new() };
         let Some(client) = self.client(id) else {
-            return if is_in_doubt { Err(forgotten()) } else { Ok(without_calls) };
+            return if may_be_forgotten { Err(forgotten()) } else { Ok(without_calls) };
         };
-        // The client may have been forgotten, and have become known again with the call `first`.
-        let forgotten_below = if is_in_doubt { client.first } else { 0 };
+        // Even a known client may have been forgotten earlier. The table then lacks its calls before `first`.
+        let forgotten_below = if may_be_forgotten { client.first } else { 0 };
         Ok(Resumed { next: client.next, forgotten_below, calls: client.calls.clone(), ..without_calls })
     }
 
@@ -427,8 +427,8 @@ impl<R> Clients<R> {
         if since < end {
             return self.forgotten > since;
         }
-        // A sequence beyond the log's end belongs to a history that a restore has replaced. So every
-        // forgotten call counts, and -1 means that there is none.
+        // `since` belongs to a history that a restore has replaced, so it can't be compared with this log's
+        // sequences. Any forgotten call counts then. `forgotten` is -1 until there is one.
         self.forgotten > -1
     }
 

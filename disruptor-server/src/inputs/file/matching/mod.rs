@@ -210,7 +210,7 @@ impl Matcher<'_> {
         }
     }
 
-    /// Adds a file to the known files, and returns its index there.
+    /// Adds the entry at `index` to the known files, and returns its index there. It isn't linked yet.
     fn add(&mut self, index: usize) -> usize {
         let at = self.all.add(&self.entries[index]);
         self.entry_of.push(None);
@@ -249,11 +249,12 @@ impl Matcher<'_> {
         Ok(())
     }
 
-    /// Keeps the old fingerprint of the known file at `at`, so that it can be checked again on the entry at
-    /// `index`. It isn't kept if it covers more than the entry's `length`.
-    fn keep_evidence(&mut self, at: usize, index: usize, length: u64) {
+    /// Keeps the old fingerprint of the known file at `at`. The scanner later checks that the entry at
+    /// `index` still matches it, in case the file was written to during the scan.
+    fn keep_evidence(&mut self, at: usize, index: usize, entry_length: u64) {
+        // An entry that is shorter than the old content could never pass that check.
         if let Some(old) = self.all.files[at].fingerprint
-            && old.length <= length
+            && old.length <= entry_length
         {
             self.result.evidence.push((index, old));
         }
@@ -278,13 +279,14 @@ impl Matcher<'_> {
         if !has_sign_of_edit(known, entry, length) {
             return Ok(false);
         }
-        let Some((count, published)) = known.published_checksum else { return Ok(false) };
-        if known.fingerprint.is_none() || length > MAX_VERIFIED_BYTES {
+        let Some((count, expected)) = known.published_checksum else { return Ok(false) };
+        let is_from_first_release = known.fingerprint.is_none();
+        if is_from_first_release || length > MAX_VERIFIED_BYTES {
             return Ok(false);
         }
         // The fingerprint doesn't cover the middle of a file, so only the events can show an edit there.
         let found = checksum_of(entry, options(self.rules.input, known), count)?;
-        Ok(found != Some(published))
+        Ok(found != Some(expected))
     }
 
     /// Matches the entry at `index` to the known file at `known`, whose published events the entry has in
@@ -306,10 +308,12 @@ impl Matcher<'_> {
         if !matches_path {
             return false;
         }
-        if self.rules.selector.single_file().is_some() {
+        let is_pattern = self.rules.selector.single_file().is_none();
+        if !is_pattern {
             return true;
         }
-        // The input's path is a pattern, which may match rotated files and copies too.
+        // A pattern may match rotated files and copies too. So the name must not look rotated, and must be
+        // the first name of a known file that isn't a copy.
         !self.has_rotated_name(entry) && self.is_first_name_of_original(&entry.name)
     }
 
@@ -369,8 +373,8 @@ impl Matcher<'_> {
         result
     }
 
-    /// Matches the entry at `index` to the known file at `at`, which hasn't been written to, unless the file
-    /// is deleted.
+    /// Matches the entry at `index` to the known file at `at`, which hasn't been written to since its last
+    /// match. Does nothing if the file is deleted, and only held open.
     fn match_unchanged(&mut self, at: usize, index: usize) {
         let entry = &self.entries[index];
         // A deleted file that has nothing new stays unmatched, so that its content counts as missing.
@@ -409,13 +413,14 @@ impl Matcher<'_> {
     /// Adds the entry at `index` to the `queue` of entries to be matched. A file that predates the input is
     /// recorded as skipped instead, and one without content is ignored.
     fn queue_or_leave_out(&mut self, index: usize, queue: &mut Vec<(Rank, usize)>) -> io::Result<()> {
-        // Read this file's size again, so that it is newer than the size of any file that it may be a copy
-        // of. A copy that is still being written may lack the original's last lines. With this order, the
-        // copy is either complete or will still receive all of those lines.
+        // The file may be a copy that is still being written, and lacks its original's last lines. Read its
+        // size again, so that this size is newer than the original's. The copy is then either complete, or
+        // will still receive all of those lines.
         self.entries[index].refresh();
         let entry = &self.entries[index];
         // The rotated files that the input's very first scan finds are older than the input.
-        if self.rules.is_first && !entry.is_named() {
+        let predates_input = self.rules.is_first && !entry.is_named();
+        if predates_input {
             return self.leave_out(index, None);
         }
         let length = entry.fingerprint()?.length;
@@ -433,24 +438,25 @@ impl Matcher<'_> {
         Ok(())
     }
 
-    /// Whether `entry` is a new version of `known`, which begins with the events that were published from it.
-    /// The bytes aren't compared.
+    /// Whether `entry` is a new version of `known`, and begins with the events that were published from
+    /// `known`. This compares a checksum of the events, so the files' bytes may differ.
     fn is_rewritten(&self, known: &Known, entry: &Entry) -> io::Result<bool> {
         if !may_be_version_of(known, entry) {
             return Ok(false);
         }
-        let Some((count, published)) = known.published_checksum else {
+        let Some((count, expected)) = known.published_checksum else {
             // Positions from the first release have no checksum, so the earlier events can't be compared.
             // Assume that the file was corrected if reading it had stopped at an error.
             let is_from_first_release = known.fingerprint.is_none();
             return Ok(is_from_first_release && known.is_invalid);
         };
+        // The checksum is taken when reading pauses, so it may lack the events that were published last.
         let covers_published_events = count == known.published;
         if !covers_published_events {
             return Ok(false);
         }
         let found = checksum_of(entry, options(self.rules.input, known), count)?;
-        Ok(found == Some(published))
+        Ok(found == Some(expected))
     }
 
     /// Whether the known file at `at` has no entry so far, but isn't marked as gone.
@@ -499,10 +505,13 @@ impl Matcher<'_> {
         if self.entry_of[at].is_some_and(|faulty| self.has_rotated_name(&self.entries[faulty])) {
             return Ok(false);
         }
-        // Without a stored error, only a renamed file counts. One that has kept its name may also have been
-        // truncated after a copy. `match_by_content` decides that.
+        if known.is_invalid {
+            return self.is_rewritten(known, entry);
+        }
+        // No error is stored, so the fault is only suspected. A file that has kept its name may instead have
+        // been copied and truncated, so it is left to `match_by_content`.
         let is_renamed = known.name != entry.name && known.id.is_same(&entry.id);
-        if known.is_invalid || is_renamed { self.is_rewritten(known, entry) } else { Ok(false) }
+        if is_renamed { self.is_rewritten(known, entry) } else { Ok(false) }
     }
 
     /// Continues the known file at `at` in its corrected version, which is the entry at `index`.
@@ -581,13 +590,14 @@ impl Matcher<'_> {
             .any(|index| self.is_better_file(&self.entries[index], known, copy))
     }
 
-    /// Whether `entry` is a better successor of `known` than `copy`.
+    /// Whether reading the disappeared file `known` should continue in `entry`, instead of in `copy`.
     fn is_better_file(&self, entry: &Entry, known: &Known, copy: &FoundCopy) -> bool {
         let is_entry_complete = known.is_continued_by(entry).unwrap_or(false);
         if !is_entry_complete {
             return false;
         }
-        if copy.lacking_bytes(known) > 0 {
+        let is_copy_complete = copy.lacking_bytes(known) == 0;
+        if !is_copy_complete {
             return true;
         }
         // Both have all of the known content. The entry wins only if no program writes to it, and it begins
@@ -608,6 +618,7 @@ impl Matcher<'_> {
         let at = self.add(index);
         self.all.files[at].is_left_out = true;
         self.all.files[at].copy_of = copy_of;
+        // Link the entry now, because `assign` does that only if it can read the file.
         self.link(at, index);
         match self.assign(at, index) {
             // Ignore a read error. This file is skipped anyway, and its inode is enough to recognize it
@@ -632,14 +643,16 @@ impl Matcher<'_> {
             let inheritance = self.rules.inheritance(known);
             // An entry whose decision is postponed may still turn out to be this file.
             let is_undecided = postponed_names.contains(&known.name) || self.awaited.contains(&known.number);
-            if self.rules.waits && (is_undecided || may_reappear(known, inheritance)) {
+            let is_worth_waiting = self.rules.waits && (is_undecided || may_reappear(known, inheritance));
+            if is_worth_waiting {
                 // Only a file that is gone counts as being elsewhere.
                 known.is_elsewhere = false;
                 continue;
             }
             known.is_gone = true;
-            // Another server may still have the file.
+            // An inherited file is one that another server may have read, and so may still have.
             known.is_elsewhere = inheritance == Inheritance::FileOfPattern;
+            // The file is replaced if this server had it, and another file now has its name.
             if inheritance == Inheritance::NotInherited && listed_names.contains(&known.name) {
                 known.is_replaced = true;
             }
@@ -660,9 +673,10 @@ impl Matcher<'_> {
 
 /// Returns the fingerprint of `entry` that is to be stored in the record `known`.
 fn new_fingerprint(known: &Known, entry: &Entry) -> io::Result<Fingerprint> {
-    let is_skipped_original = known.is_left_out && known.copy_of.is_none();
-    if is_skipped_original {
-        // This file only has to be recognized later, so the beginning of an archive is enough.
+    let is_left_out_original = known.is_left_out && known.copy_of.is_none();
+    if is_left_out_original {
+        // This file is never read, and only has to be recognized later. So if it is an archive, only its
+        // first `MAX_LEFT_OUT_BYTES` are decompressed.
         entry.open()?.fingerprint(entry.version.size, MAX_LEFT_OUT_BYTES)
     } else {
         entry.fingerprint()
@@ -673,6 +687,7 @@ fn new_fingerprint(known: &Known, entry: &Entry) -> io::Result<Fingerprint> {
 /// `entry` is that file now, and has `length` bytes.
 fn has_sign_of_edit(known: &Known, entry: &Entry, length: u64) -> bool {
     let was_written = known.name == entry.name && known.version.modified != entry.version.modified;
+    // An append keeps the inode and changes the length. An edit may replace the inode, or keep the length.
     let looks_appended_to = known.id.is_same(&entry.id) && known.length() != length;
     was_written && !looks_appended_to
 }
