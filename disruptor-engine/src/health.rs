@@ -343,6 +343,7 @@ impl Tracker {
         let trend = self.last.trend_since(&self.samples[start]);
         // A consumer that makes no progress at all is reported as `Stalled` instead of `Behind`.
         let makes_progress = trend.speed > 0.0;
+        // A backlog is too large if the consumer needs `MAX_BACKLOG_TIME` or more to work it off.
         let backlog_limit = trend.speed * MAX_BACKLOG_TIME.as_secs_f64();
         let is_behind = makes_progress && self.least_backlog_since(start) as f64 >= backlog_limit;
         is_behind.then_some(trend)

@@ -26,7 +26,8 @@ fn invalid(bytes: &[u8], encoding: &Encoding) -> Problem {
     let Some(chunk) = chunk else {
         return Problem::new("the text is neither UTF-8 nor valid UTF-16");
     };
-    let (line, column) = place(chunk.valid(), chunk.valid().len());
+    let before_error = chunk.valid();
+    let (line, column) = place(before_error, before_error.len());
     let text = format!("the byte {:#04x} is not valid UTF-8", chunk.invalid()[0]);
     Problem { line: Some(line), column: Some(column), ..Problem::new(text) }
 }
@@ -90,10 +91,11 @@ fn without_spaces(text: &str) -> (String, Vec<usize>) {
 
 /// Returns a hint if the character that a parser rejected resembles a valid character.
 pub(super) fn look_alike(text: &str, at: usize) -> Option<&'static str> {
-    // Check the neighbouring characters too, because a parser's error position may be off by one character.
-    // Each character below takes at most 3 bytes, so start that far back.
-    let mut near = text[boundary(text, at.saturating_sub(3))..].chars().take(4);
-    near.find_map(|found| match found {
+    // A parser's position may be off by one character, and a look-alike has up to 3 bytes. So the search
+    // begins 3 bytes early, and covers 4 characters in order to reach `at`.
+    let start = boundary(text, at.saturating_sub(3));
+    let mut nearby = text[start..].chars().take(4);
+    nearby.find_map(|found| match found {
         '\u{201C}' | '\u{201D}' | '\u{201E}' | '\u{2018}' | '\u{2019}' => {
             Some("replace the curly quotes with straight ones: \" or '")
         }

@@ -365,7 +365,10 @@ impl RunReader {
     /// Returns the first block with an event at or after this time. The run must have such an event.
     pub(super) fn block_at(&mut self, time: u64) -> io::Result<Block> {
         let is_reached = |record| Block::from_record(record).max_time >= time;
-        let index = self.search(self.run.entries, self.run.records() - 1, &is_reached)?;
+        // The records of the blocks follow those of the entries.
+        let first_block = self.run.entries;
+        let last_block = self.run.records() - 1;
+        let index = self.search(first_block, last_block, &is_reached)?;
         self.record(index).map(Block::from_record)
     }
 }

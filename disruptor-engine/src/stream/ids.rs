@@ -86,8 +86,9 @@ impl EarlierAttempts<'_> {
     /// Returns the stored event at the position of `event`.
     #[inline]
     fn find(&self, event: IdempotencyKey<'_>) -> Option<&Known> {
-        // A plain part is a key of its own, so its events count as that key's first part.
-        let in_plain_part = self.plain_part.and_then(|part| part.at(Position::in_first_part(event.first)));
+        // An earlier release stored each part as a key of its own, so the part's number there is always 0.
+        let plain_position = Position::in_first_part(event.first);
+        let in_plain_part = self.plain_part.and_then(|part| part.at(plain_position));
         in_plain_part.or_else(|| self.entry?.at(event.position()))
     }
 }
@@ -208,8 +209,7 @@ impl Ids {
     }
 
     /// Compares a request's events, given by their digests, with the events stored under its key. Returns
-    /// how many of them are stored already, or an error if the request differs from the stored one. If all
-    /// are stored, this also records whether more events follow.
+    /// how many of them are stored already, or an error if the request differs from the stored one.
     pub(crate) fn compare(
         &mut self,
         key: IdempotencyKey<'_>,
@@ -221,7 +221,9 @@ impl Ids {
         };
         let prefix = self.stored_prefix(key, digests)?;
         if prefix.events == digests.len() {
-            self.set_next(key.of_event(last_index, digests.len()));
+            // This retry may know what follows its last event, even if the earlier attempt didn't.
+            let last_event = key.of_event(last_index, digests.len());
+            self.set_next(last_event);
         }
         Ok(prefix)
     }
@@ -255,13 +257,15 @@ impl Ids {
         Ok(StoredPrefix { events: digests.len(), last })
     }
 
-    /// Returns what is stored of the request with this key, in this release's format or in the earlier one.
+    /// Returns what is stored of the request with this key.
     #[inline]
     fn earlier_attempts(&self, key: IdempotencyKey<'_>) -> EarlierAttempts<'_> {
         let entry = self.find_request(key.key);
-        let began_in_this_format =
+        // An earlier release stored each part as a key of its own. A request that began in this release has
+        // no such parts.
+        let began_in_this_release =
             entry.is_some_and(|it| it.origin == Origin::Key && it.first().position == Position::FIRST);
-        let plain_part = if began_in_this_format { None } else { self.find_plain_part(key.key, key.part) };
+        let plain_part = if began_in_this_release { None } else { self.find_plain_part(key.key, key.part) };
         EarlierAttempts { entry, plain_part }
     }
 
@@ -272,7 +276,8 @@ impl Ids {
         earlier: &EarlierAttempts<'_>,
         event: IdempotencyKey<'_>,
     ) -> Result<(), PublishError> {
-        if earlier.plain_part.is_some() {
+        let is_part_from_earlier_release = earlier.plain_part.is_some();
+        if is_part_from_earlier_release {
             self.check_no_later_plain_part(event)?;
         }
         earlier.entry.map_or(Ok(()), |entry| entry.check_new(event.position()))
@@ -291,8 +296,8 @@ impl Ids {
         self.keys.get(format!("{key}-{part}").as_str()).filter(|entry| entry.origin == Origin::Plain)
     }
 
-    /// Returns `KeyReused` if the next part of this request is stored as a plain part. This part was then
-    /// complete, so a request that adds an event to it differs from the original request.
+    /// Returns `KeyReused` if an earlier release has stored the part after `key.part`. That proves that
+    /// `key.part` is complete, so a true retry adds no event to it.
     fn check_no_later_plain_part(&self, key: IdempotencyKey<'_>) -> Result<(), PublishError> {
         let next_part = key.part.and_then(|part| part.checked_add(1));
         match self.find_plain_part(key.key, next_part) {
@@ -301,7 +306,7 @@ impl Ids {
         }
     }
 
-    /// Records whether more events follow this event. That wasn't known when the event was stored.
+    /// Records what follows `event`, if it is the last event of its key and was stored with `Next::Unknown`.
     fn set_next(&mut self, event: IdempotencyKey<'_>) {
         let entry = self.keys.get_mut(event.key).filter(|entry| entry.origin == Origin::Key);
         if let Some(last) = entry.and_then(|entry| entry.events.back_mut())
@@ -357,13 +362,13 @@ impl Ids {
 
     /// Adds a stored event that has a plain id, and no idempotency key.
     ///
-    /// The id `KEY/N` is ambiguous: it may be independent, or an earlier release may have given it to event
-    /// `N` of the request `KEY`. If that request ends with event `N - 1`, the event is recorded as both.
+    /// An earlier release gave the id `KEY/N` to event `N` of the request `KEY`, but a publisher can choose
+    /// such an id too. So if `KEY` ends with event `N - 1`, the event is added under both `KEY` and `KEY/N`.
     #[inline]
     fn add_stored_plain(&mut self, id: &str, sequence: Sequence, time: u64, digest: u64) {
         let known = Known { position: Position::FIRST, sequence, digest, next: Next::Unknown };
         // All events of one publish call share their time, which is the only hint that they belong together.
-        let continues_call = self.last_plain == Some((sequence - 1, time));
+        let has_time_of_previous = self.last_plain == Some((sequence - 1, time));
         self.last_plain = Some((sequence, time));
 
         let mut origin = Origin::Plain;
@@ -371,7 +376,7 @@ impl Ids {
             && let Some(previous) = self.last_of_plain_id(key)
             && previous.position == Position::in_first_part(index - 1)
         {
-            let is_in_same_batch = continues_call && previous.sequence == sequence - 1;
+            let is_in_same_batch = has_time_of_previous && previous.sequence == sequence - 1;
             if is_in_same_batch {
                 previous.next = Next::Event;
                 origin = Origin::PlainInBatch;
@@ -408,6 +413,7 @@ impl Ids {
         entry.events.extend(events);
 
         let max_events = MAX_WINDOWS_KEPT * self.window as usize;
+        // An entry always keeps at least one event.
         let room = max_events.saturating_sub(events_of_other_keys).max(1);
         entry.trim(room, self.window);
         self.events = events_of_other_keys + entry.events.len();
@@ -429,8 +435,9 @@ impl Ids {
         while self.order.front().is_some_and(|(oldest, _)| sequence - oldest >= self.window) {
             let (oldest, key) = self.order.pop_front().expect("there is one");
             self.key_bytes -= key.len();
-            let is_last_of_key = self.keys.get(&key).is_some_and(|entry| entry.last().sequence == oldest);
-            if is_last_of_key {
+            // A key that has got later events is in `order` again, and stays.
+            let is_expired = self.keys.get(&key).is_some_and(|entry| entry.last().sequence == oldest);
+            if is_expired {
                 self.events -= self.keys.remove(&key).map_or(0, |entry| entry.events.len());
             }
         }

@@ -34,8 +34,9 @@ pub(super) async fn health(State(app): State<Shared>, access: Access) -> Respons
     let policy = app.settings();
     // If tokens have scopes, a caller without a token sees no names. Otherwise, the holder of a scoped token
     // could learn other names by omitting the token.
-    let hides_all = access.grant.is_none() && policy.has_scopes();
-    let may_see = |name: &str| !hides_all && access.allows(&app, name);
+    let has_token = access.grant.is_some();
+    let hides_all_names = !has_token && policy.has_scopes();
+    let may_see = |name: &str| !hides_all_names && access.allows(&app, name);
     let mut problems = BTreeMap::new();
     for (name, outage) in app.outages().0 {
         // This route is public, so only a server without tokens shows the reason.
@@ -193,7 +194,9 @@ pub(super) async fn pipeline_metrics(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
 ) -> Result<Response, ApiError> {
-    if app.observer.embedded_status(&pipeline).is_none() {
+    let is_embedded = app.observer.embedded_status(&pipeline).is_some();
+    if !is_embedded {
+        // Fail unless a served pipeline with this name is open.
         find(&app, &pipeline)?;
     }
     Ok(text_response(app.observer.metrics_of(&|name| name == pipeline)))

@@ -178,9 +178,10 @@ impl Stage {
             self.batch_bytes = needed;
             return true;
         }
+        // The event will be delivered and mapped again, so the result of the maps isn't needed now.
         self.view.free_large_result();
         if self.batch_bytes == 0 {
-            // Not even an empty batch has room. Block until the memory is reserved for the next batch.
+            // Not even an empty batch has room. Wait for the memory now, so that the event fits next time.
             self.wait_to_reserve(needed, stopper);
         }
         false
@@ -223,7 +224,7 @@ impl Stage {
 
     /// Releases the batch's memory after a failure, or if other stages are waiting for memory.
     fn release_after_batch(&mut self, has_failed: bool) {
-        // An empty batch keeps its memory, because that was reserved for the next event.
+        // An empty batch keeps its memory, because `make_room` may have reserved it for a deferred event.
         if self.memory.bytes() == 0 || self.batch_bytes == 0 {
             return;
         }
@@ -300,8 +301,7 @@ impl Task for Worker {
         let handler = self.stage.handler.as_ref()?;
         if !self.has_state {
             // The supervisor calls `save` before every batch of a stateless stage, to see whether it now has
-            // state. That is too often for `perform`, which may write down what the stage is doing in case
-            // the process is killed.
+            // state. Such frequent work must write no crash marker, so this uses `attribute`, not `perform`.
             return self.guard.attribute(Activity::Save, || handler.save());
         }
         let Ok(state) = self.guard.perform(Activity::Save, &self.stopper, || Ok(handler.save())) else {

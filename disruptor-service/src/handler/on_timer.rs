@@ -27,11 +27,12 @@ pub trait Forward {
 impl<S, F: FnOnce(&mut S, u64, &mut Context)> Forward for Method<'_, S, F> {
     fn fire(self, id: u64, context: &mut Context) {
         let Method(state, on_timer) = self;
-        // Earlier releases never called the method, and their part of a log must replay as it ran.
-        if context.has_exact_timers() {
-            on_timer(state, id, context)
-        } else {
+        let replays_earlier_release = !context.has_exact_timers();
+        if replays_earlier_release {
+            // That release never called `on_timer`, and a replay must give the same results.
             context.report_unhandled_timer()
+        } else {
+            on_timer(state, id, context)
         }
     }
 }

@@ -120,10 +120,11 @@ impl<D: Declaration> Builder<D> {
             return Err("the service has no contract: call `schemas` on its builder".to_owned());
         }
         let stored = read_history(file)?;
-        let mut history = stored.clone();
-        let name_as_key = str::to_owned;
-        history.admit(&self.config.contract, name_as_key, Rollback::JudgedByTypes)?;
-        if history == stored {
+        let mut updated = stored.clone();
+        // In the file, the key of each part of the contract is simply the part's name.
+        let key_of_part = str::to_owned;
+        updated.admit(&self.config.contract, key_of_part, Rollback::JudgedByTypes)?;
+        if updated == stored {
             return Ok(());
         }
         if !may_write {
@@ -131,7 +132,7 @@ impl<D: Declaration> Builder<D> {
                 "the file lacks this build's types: run this test without `CI`, and commit the file".into()
             );
         }
-        let text = serde_json::to_string_pretty(&history).expect("its keys are strings") + "\n";
+        let text = serde_json::to_string_pretty(&updated).expect("its keys are strings") + "\n";
         fs::write(file, text).map_err(|error| format!("the file can't be written: {error}"))
     }
 }

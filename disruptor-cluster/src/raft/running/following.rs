@@ -49,8 +49,8 @@ impl Replica {
             return Ok(());
         }
         let has_events = self.machine.stream.committed() > 0;
-        // Compare the events, even if they come from the same history. This replica may be a restored copy of
-        // the group's only voter, and have accepted other events since.
+        // Even events that began in the leader's history must be compared. This replica may be a restored
+        // copy of the group's only voter, and may have accepted other events since the restore.
         let can_join = !has_events || {
             let leaders_stream = self.origin(peer.member.disk, leader.history).await?;
             leaders_stream.continues(&self.machine).await?
@@ -118,6 +118,8 @@ impl Replica {
     ) -> WatchEvent {
         let report = reports.borrow_and_update().clone();
         let has_replied = known_view.is_some();
+        // A successor ends the wait only if the leader has replied. Otherwise `watch_leader` checks for a
+        // successor when the reply comes.
         let has_ended = || (self.knows_successor_of(leader) && has_replied) || self.leading().is_some();
         tokio::select! {
             biased;
@@ -186,8 +188,8 @@ impl Replica {
         has_uncommitted_entries || lacks_events
     }
 
-    /// Updates the `end` of the leader's events in `self.following` whenever this replica falls behind. Never
-    /// returns: if a call fails, the updates just stop. A leader of an earlier release fails every such call.
+    /// Keeps asking the leader where its events end, and stores that in `self.following`. The leader replies
+    /// only when this replica lags. Never returns.
     async fn track_end(&self, leader: &Peer) -> Infallible {
         while let Ok(Reply::Sequence(latest)) = self.call(leader, Call::WatchLag(self.id)).await {
             self.following.send_modify(|following| {
@@ -196,6 +198,7 @@ impl Replica {
                 }
             });
         }
+        // A failed call only ends the updates, because a leader of an earlier release fails every such call.
         std::future::pending().await
     }
 }

@@ -88,8 +88,8 @@ impl Lineage {
         self.is_of_current_boot(seen) || self.has_reached(seen) || self.is_too_old_to_tell(seen)
     }
 
-    /// Whether the stamp is from the current boot. It may be a little ahead, because a ping with a later
-    /// stamp can overtake the greeting that carries this lineage.
+    /// Whether `seen` is from the current boot, and at most a little ahead of this lineage. A lineage is sent
+    /// in a greeting, and pings with later stamps can overtake that greeting.
     fn is_of_current_boot(&self, seen: Stamp) -> bool {
         let current = self.stamp();
         seen.boot == current.boot && seen.count <= current.count + MAX_OVERTAKING_STAMPS
@@ -278,8 +278,10 @@ impl Identity {
         self.is_urgent.notify_one();
     }
 
-    /// Gives the disk a new id, unless its id is no longer `outdated`. The new id is stored with the next
-    /// stamp. After a crash before that, the node finds out again that its disk is a copy.
+    /// Replaces the disk's id `outdated` with a new one. Does nothing if that id has been replaced already.
+    ///
+    /// The new id is stored only with the next stamp. If the node crashes before that, it finds out again
+    /// that its disk is a copy.
     pub(crate) fn renew(&self, outdated: DiskId) {
         if self.id() == outdated {
             let lineage = Lineage::new();

@@ -128,13 +128,15 @@ impl Waiting {
         self.batches.iter().map(|batch| batch.size() + size_of_val(batch.ends())).sum()
     }
 
-    /// Adds an empty batch with room for as much as the last batch of `taken` holds, unless that one is full.
-    /// The new batch then needn't grow under the lock.
+    /// Adds an empty batch with room for the size of `taken`'s last batch, so that it needn't grow under the
+    /// lock. Does nothing if that last batch is full.
     fn preallocate_like(&mut self, taken: &Self) {
         if let Some(last) = taken.batches.last()
             && last.size() < FULL_BATCH_BYTES
         {
-            self.batches.push(Batch::recycle(None, last.size(), last.ends().len()));
+            let batch_to_reuse = None;
+            let events = last.ends().len();
+            self.batches.push(Batch::recycle(batch_to_reuse, last.size(), events));
         }
     }
 
@@ -144,7 +146,8 @@ impl Waiting {
         for events in self.unstamped.drain(..) {
             let now = *now.get_or_insert_with(|| nanos(SystemTime::now()));
             for batch in &mut self.batches {
-                for sequence in events.start.max(batch.first())..events.end.min(batch.end()) {
+                let events_in_batch = events.start.max(batch.first())..events.end.min(batch.end());
+                for sequence in events_in_batch {
                     Event::set_time(batch.get_mut(sequence), now);
                 }
             }
@@ -224,20 +227,20 @@ impl Queue {
         (self.capacity as usize).saturating_mul(SLOT_BYTES)
     }
 
-    /// Whether the queue may take `events` more events although it has too few free slots. While events
-    /// linger, only the queue's memory limits them, and each new event counts as `SLOT_BYTES`.
+    /// Whether `events` more events fit into the queue's free bytes, at `SLOT_BYTES` each. This is false
+    /// unless events linger, because only lingering events may exceed the slots.
     fn fits_by_size(&self, inner: &Inner, events: usize) -> bool {
         let free_bytes = self.capacity_bytes().saturating_sub(inner.taken_bytes + inner.waiting.bytes());
         inner.is_lingering && events <= free_bytes / SLOT_BYTES
     }
 
-    /// Whether the queue is at least half full, by its number of events. Lingering events may exceed the
-    /// slots, so while events linger, the queue must be half full by its bytes too.
+    /// Whether at least half of the queue's capacity is used.
     #[inline]
     fn is_half_full(&self, inner: &Inner) -> bool {
         let unsynced_events = inner.next - inner.released;
         let fills_half_of_slots = 2 * unsynced_events >= self.capacity;
         if inner.is_lingering {
+            // Lingering events may exceed the slots, so their bytes must fill half of the queue too.
             fills_half_of_slots && 2 * inner.waiting.bytes() >= self.capacity_bytes()
         } else {
             fills_half_of_slots
@@ -334,7 +337,8 @@ impl Queue {
             let should_park = !self.is_urgent() && matches!(wait.idle(*polls), Idle::Park(_));
             // On overflow, go on from a high count, so that the wait strategy doesn't start over.
             *polls = polls.checked_add(1).unwrap_or(1 << 31);
-            if should_park || self.is_urgent() || polls.is_multiple_of(POLLS_PER_CLOCK_READ) {
+            let is_time_to_check_deadlines = polls.is_multiple_of(POLLS_PER_CLOCK_READ);
+            if should_park || self.is_urgent() || is_time_to_check_deadlines {
                 return should_park;
             }
         }
@@ -389,6 +393,7 @@ impl Queue {
         // Relaxed: as in `wake`.
         let was_urgent = self.is_urgent.swap(!inner.is_open, Ordering::Relaxed);
         if !was_urgent {
+            // A linger or a cork still holds the events back.
             return inner.register_taker(taker);
         }
         std::mem::swap(&mut inner.waiting, empty);

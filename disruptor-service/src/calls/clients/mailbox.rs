@@ -27,7 +27,7 @@ impl<R> Mailbox<R> {
     /// Stores one reply for each of several consecutive calls. `number` and `sequence` are the first call's.
     pub(crate) fn add(&self, number: u64, sequence: Sequence, replies: impl Iterator<Item = R>) {
         let answers = (sequence..).zip(replies).map(|(sequence, reply)| Answer::new(sequence, reply));
-        // `zip` asks `answers` first, so it computes no number after the last reply, which could overflow.
+        // `answers` must come first. Otherwise `zip` would take one number too many, which could overflow.
         let numbered = answers.zip(number..).map(|(answer, number)| (number, answer));
         self.change(|inner| inner.replies.extend(numbered));
     }

@@ -17,11 +17,11 @@ fn address(directory: &File) -> PathBuf {
     format!("/proc/self/fd/{}/{FILE_NAME}", directory.as_raw_fd()).into()
 }
 
-/// Returns the name of the service's ring in shared memory. The name depends on the directory, so each run
-/// replaces the ring of the previous run, and stale files don't pile up after crashes. A [side
-/// run](crate::ring::side_run) still uses its ring, so the run beside it gets a second name.
+/// Returns the name of the service's ring in shared memory. Each run in a directory uses the same name and
+/// replaces the previous ring, so stale files don't pile up after crashes.
 pub(crate) fn ring_name(directory: &Path, has_side_run: bool) -> io::Result<String> {
     let metadata = fs::metadata(directory)?;
+    // An earlier run that was set aside for a stuck effect still uses its ring, which must not be replaced.
     let suffix = if has_side_run { "-2" } else { "" };
     Ok(format!("service-{:x}-{:x}{suffix}", metadata.dev(), metadata.ino()))
 }

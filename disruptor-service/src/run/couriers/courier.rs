@@ -49,16 +49,18 @@ pub(crate) fn resume<D: Declaration>(shared: &Shared<D>, target: &str) -> Result
         return Err(rejected(format!("the service has no channel to `{}`", target.escape_debug())));
     };
     let courier = Courier { shared, ports: &ports, target };
-    let halted_at = courier.confirm().map_err(rejected)?;
-    if courier.find(halted_at).is_ok() {
+    let old_position = courier.confirm().map_err(rejected)?;
+    // A channel has halted only if the receiver's position doesn't fit the outbox.
+    let fits_outbox = courier.find(old_position).is_ok();
+    if fits_outbox {
         return Err(rejected(format!("the channel to `{target}` hasn't halted")));
     }
-    let resume_at = courier.outbox(|outbox| outbox.resume_at(halted_at));
-    let position = courier.ask(Action::Resume { from: halted_at, to: resume_at }).map_err(rejected)?;
-    if let Err(mismatch) = courier.find(position) {
+    let resume_at = courier.outbox(|outbox| outbox.resume_at(old_position));
+    let new_position = courier.ask(Action::Resume { from: old_position, to: resume_at }).map_err(rejected)?;
+    if let Err(mismatch) = courier.find(new_position) {
         return Err(rejected(format!("the receiver has changed meanwhile, so try again: {mismatch}")));
     }
-    courier.note_delivery(position);
+    courier.note_delivery(new_position);
     ports.channels.changed.notify(usize::MAX);
     Ok(())
 }
@@ -142,11 +144,12 @@ impl<D: Declaration> Courier<'_, D> {
 
     /// Describes why the channel has halted, and what a resume would do.
     fn explain(&self, mismatch: Mismatch, receiver: Position) -> String {
-        // How many of the outbox's messages the receiver has applied already.
-        match self.outbox(|outbox| outbox.resume_at(receiver).next - outbox.start().next) {
-            0 => mismatch.to_string(),
-            applied => format!("{mismatch}; a resume drops {applied} waiting messages, which it has applied"),
+        // A resume skips the messages at the outbox's start that the receiver has applied already.
+        let applied = self.outbox(|outbox| outbox.resume_at(receiver).next - outbox.start().next);
+        if applied == 0 {
+            return mismatch.to_string();
         }
+        format!("{mismatch}; a resume drops {applied} waiting messages, which it has applied")
     }
 
     /// Sends the batch of messages that follows `start`, even if it is empty. Returns the receiver's new

@@ -151,9 +151,8 @@ impl Replica {
         }
     }
 
-    /// Returns a message that names the followers whose disks are full, if there are any and the replicas
-    /// with room don't form a majority. Publishers must then be refused. The consumers' progress still
-    /// commits, so that retention can make room.
+    /// Returns why publishers must be refused, if full disks leave no majority with room for their events.
+    /// The consumers' progress then still commits, so that retention can make room.
     fn lack_of_room(&self, members: &Members) -> Option<String> {
         let watchers = self.watchers.borrow();
         if !watchers.values().any(is_full) {
@@ -246,16 +245,17 @@ impl Leadership {
         }
     }
 
-    /// Whether a majority has lately followed this leader, or an entry has lately been committed. Being
-    /// connected to a majority isn't enough, because those servers may follow a newer leader, of which this
-    /// one hasn't heard.
+    /// Whether a majority has lately followed this leader. A recent commit counts as proof of that. Mere
+    /// connections don't, because the connected servers may follow a newer leader.
     fn is_followed(&self, turn: &Turn) -> bool {
         let limit = MAX_UNFOLLOWED_TIME.max(self.replica.endpoint.settings.lease);
         let follows = |id| self.replica.absence(id, self.elected_at).is_none_or(|absence| absence < limit);
-        turn.now - self.applied_at < limit || turn.members.is_majority(follows)
+        let has_recent_commit = turn.now - self.applied_at < limit;
+        has_recent_commit || turn.members.is_majority(follows)
     }
 
-    /// Whether the status must say that the leader has no majority.
+    /// Whether the status must say that the leader has no majority. Before the leader serves, a connected
+    /// majority is enough. Once it serves, a majority must also follow it.
     fn lacks_majority(&self, turn: &Turn, is_serving: bool) -> bool {
         let is_cut_off = turn.now - self.majority_at >= self.replica.endpoint.settings.lease;
         is_cut_off || (is_serving && !self.is_followed(turn))
@@ -303,19 +303,17 @@ impl Leadership {
         if turn.fitness.is_ready() {
             return false;
         }
-        // After a change of settings, all replicas have just been opened, so this one gets time to be ready.
+        // A leader that returns with new settings has only just been opened, like the other replicas. It has
+        // time for as long as the group awaits it.
         if is_awaited && !turn.fitness.is_barred() {
             return false;
         }
-        // Otherwise, only a leader that has served gets any time.
-        if !self.has_served() {
-            return true;
-        }
-        turn.now - self.ready_at >= UNFIT_TIME
+        // Any other leader gets `UNFIT_TIME` if it has served, and no time if it hasn't.
+        !self.has_served() || turn.now - self.ready_at >= UNFIT_TIME
     }
 
-    /// Whether this replica is the former leader that has restarted with other settings, and to which the
-    /// group still leaves its election.
+    /// Whether the group still awaits this replica's return. When a leader restarts with other settings, the
+    /// others leave the next election to it for a while.
     fn is_awaited(&self, node: &Node) -> bool {
         let awaited = node.returns.awaited(&node.endpoint, &self.replica.key);
         awaited.is_some_and(|leader| leader.disk == node.endpoint.identity.id())
@@ -332,8 +330,9 @@ impl Leadership {
             return true;
         }
         if turn.successors.is_empty() {
-            // No other replica can take over, so this one stays, unless it is barred and must stop serving.
-            return is_unfit && turn.fitness.is_barred() && self.has_served();
+            // No other replica can take over, so even an unfit leader stays, unless it does harm.
+            let may_serve_wrong_results = turn.fitness.is_barred() && self.has_served();
+            return is_unfit && may_serve_wrong_results;
         }
         is_unfit
     }
@@ -392,8 +391,8 @@ impl Leadership {
     }
 }
 
-/// Returns the problem of a leader's host or disk. Without one, a leader that doesn't serve shows what bars
-/// it from serving, if anything does.
+/// Returns the problem of a leader's host or disk. For a barred leader that doesn't serve, this falls back to
+/// the reason why it is barred.
 fn own_problem(fitness: Fitness, is_serving: bool) -> Option<String> {
     match fitness.readiness {
         Readiness::Barred(reason) if !is_serving => fitness.problem.or(Some(reason)),
@@ -401,8 +400,8 @@ fn own_problem(fitness: Fitness, is_serving: bool) -> Option<String> {
     }
 }
 
-/// Keeps a new leader from sending the consumers' progress and large states that the group has `applied`
-/// already. Returns the names of the stream's consumers.
+/// Marks the consumers' positions and large states in `applied` as replicated, so that a new leader doesn't
+/// send them again. Returns the names of the stream's consumers.
 fn skip_replicated(machine: &Shared, applied: Applied) -> io::Result<Vec<String>> {
     let Applied { positions, large_states, .. } = applied;
     machine.read(|source| {
@@ -427,8 +426,12 @@ async fn start_host(replica: &Arc<Replica>, host: Arc<Mutex<Box<dyn Host>>>) {
         }
     };
     replica.endpoint.world.unblock(lead).await;
-    // Don't overwrite `None`, which means that the run is ending.
-    replica.is_serving.send_modify(|is_serving| *is_serving = is_serving.map(|_| true));
+    replica.is_serving.send_modify(|is_serving| {
+        let is_running = is_serving.is_some();
+        if is_running {
+            *is_serving = Some(true);
+        }
+    });
 }
 
 /// Starts the task with which a pipeline's leader looks for rival histories.
@@ -466,8 +469,8 @@ impl Group {
             match woken {
                 Woken::Turn => {}
                 Woken::HandOver(to) => leadership.asked = Some(to),
-                // If another leader has been elected, an error is expected. A stream that has led can't take
-                // that leader's entries, which stops openraft.
+                // An error is expected after another election: a stream that has led can't take the new
+                // leader's entries, so openraft stops. The replica only needs to be reopened.
                 Woken::End(Err(_)) if replica.vote() != vote => return Ok(Some(REOPEN)),
                 Woken::End(next) => return next.map(Some),
             }
@@ -497,13 +500,12 @@ impl Group {
     }
 
     /// Like `wait`, but also returns when the proposing task ends, or a subscribed value changes.
-    /// `is_current` says whether the leader has applied an entry of its own term.
     async fn wait_as_leader(
         &mut self,
         run: &mut Run<'_>,
         leadership: &mut Leadership,
         subscriptions: &mut Subscriptions,
-        is_current: bool,
+        has_applied_own_entry: bool,
     ) -> Woken {
         let is_proposing = leadership.is_proposing();
         let Subscriptions { applied, watchers, serving } = subscriptions;
@@ -519,7 +521,8 @@ impl Group {
             },
             _ = serving.changed() => Woken::Turn,
             _ = watchers.changed() => Woken::Turn,
-            _ = applied.changed(), if !is_current => Woken::Turn,
+            // A new leader can't serve before it has applied an entry of its own term.
+            _ = applied.changed(), if !has_applied_own_entry => Woken::Turn,
         }
     }
 
@@ -531,11 +534,13 @@ impl Group {
         let members = replica.members();
         let is_current = applied.is_some_and(|id| id.is_from(leadership.vote));
         if is_current {
-            // Only a replica that founds a group can win without having caught up, and it has all there is.
+            // A replica can win in the middle of a catch-up only if it has founded the group. There is then
+            // nothing left to copy, so the catch-up ends here.
             if replica.machine.state().is_partial {
                 replica.machine.unblock(Shared::end_catch_up).await?;
             }
-            self.report_restored(run, is_current).await;
+            let has_caught_up = true;
+            self.report_restored(run, has_caught_up).await;
         }
         let fitness = self.assess(run)?;
         let successors = replica.successors(&members);
@@ -550,16 +555,16 @@ impl Group {
         let stop_deadline = self.stop_deadline(turn);
         let gives_way = leadership.should_give_way(&self.node, turn);
         // A follower's request to lead counts only in this turn, and only if that follower can take over.
-        let to = leadership.asked.take().filter(|to| turn.successors.contains(to));
+        let requester = leadership.asked.take().filter(|follower| turn.successors.contains(follower));
         if leadership.handover.is_some() {
             return;
         }
         let stops = stop_deadline.is_some();
-        let is_stream_closed = leadership.is_drained;
-        if stops || gives_way || to.is_some() || is_stream_closed {
-            tracing::debug!(group = self.key.name, stops, gives_way, to, "ending the leadership");
-            let until = stop_deadline.unwrap_or(turn.now + UNFIT_TIME);
-            leadership.handover = Some(Handover { to, until });
+        // A drained stream is closed already, so this leader can accept no more events.
+        if stops || gives_way || requester.is_some() || leadership.is_drained {
+            tracing::debug!(group = self.key.name, stops, gives_way, to = requester, "ending the leadership");
+            let commit_deadline = stop_deadline.unwrap_or(turn.now + UNFIT_TIME);
+            leadership.handover = Some(Handover { to: requester, until: commit_deadline });
             self.close_stream_if_served(run, leadership);
         }
     }
@@ -622,6 +627,7 @@ impl Group {
         let Some(successor) = handover.choose_successor(&turn.successors) else { return Some(REOPEN) };
         let deadline = self.transfer_deadline(turn, handover);
         let has_new_leader = replica.transfer(*vote, successor, deadline).await;
+        // A stream that has served can't take another leader's entries until it is reopened.
         let can_follow = has_new_leader && !leadership.has_served();
         if can_follow { None } else { Some(REOPEN) }
     }
@@ -653,10 +659,11 @@ impl Group {
         rival: Option<Rival>,
         is_serving: bool,
     ) {
-        // A rival history that prevails is a problem. Any other is only a warning.
         let (rival_problem, warning) = match rival {
+            // A rival history is a problem if it prevails, and otherwise only a warning.
             Some(rival) if rival.prevails => (Some(rival.alert), None),
             Some(rival) => (None, Some(rival.alert)),
+            // If the stream refuses events because of full disks, that is the warning.
             None => (None, run.refusal.clone()),
         };
         // A problem of the whole group makes the leader unavailable, and is shown before one of its own.
