@@ -74,11 +74,12 @@ impl<'a> StreamCopy<'a> {
         })
     }
 
-    /// Whether this replica may accept a term that no majority has accepted yet. With three or more voters,
-    /// it may only if the term's leader, when elected, had everything that this replica has.
+    /// Whether this replica may accept a new term before a majority has. With three or more voters, the
+    /// replica must not be ahead of where the term's leader was at its election.
     pub(super) fn is_admitted_by(&self, term: &Term) -> bool {
-        let history = History { ballot: self.checkpoint.rank(), end: self.replica.next_sequence() };
-        term.admits(history, self.checkpoint.record())
+        let own_history = History { ballot: self.checkpoint.rank(), end: self.replica.next_sequence() };
+        let own_last_record = self.checkpoint.record();
+        term.admits(own_history, own_last_record)
     }
 
     /// Returns the sequence below which all events are known to be acknowledged, and so must be kept. Without
@@ -129,22 +130,25 @@ impl<'a> StreamCopy<'a> {
 
     /// Whether this record continues what this replica has, with nothing missing in between.
     fn follows_on(&self, record: &Record, stamp: &Stamp) -> bool {
+        let needed_end = record.needs();
         let has_gap = if self.has_written(record) {
-            // Every event in a former leader's stream counts, even if it never reached the log.
-            record.needs() > self.replica.next_sequence()
+            // A former leader rereads its own record. It can also rely on events that never reached the log.
+            needed_end > self.replica.next_sequence()
         } else {
             // The log can have gaps. The leader skips events that retention removed before they were sent,
             // and this replica may have missed a chunk of a large record.
-            record.needs() > self.checkpoint.next || self.lacks_start_of_awaited_state(record)
+            let end_read_from_log = self.checkpoint.next;
+            needed_end > end_read_from_log || self.lacks_start_of_awaited_state(record)
         };
         !has_gap && self.checkpoint.is_continued_by(stamp)
     }
 
-    /// Whether the record is a later chunk of a note or of a group's state, whose earlier chunks this replica
-    /// lacks. That happens after a restart, and the replica must then not confirm that state.
+    /// Whether the record is a chunk of a state whose earlier chunks this replica lacks, as after a restart.
+    /// Only awaited states count: those of notes and groups, whose changes are acknowledged once replicated.
     fn lacks_start_of_awaited_state(&self, record: &Record) -> bool {
         let Record::State(part) = record else { return false };
-        is_awaited(&part.consumer) && part.offset > 0 && !continues(&self.parts, part)
+        let is_later_chunk = part.offset > 0;
+        is_awaited(&part.consumer) && is_later_chunk && !continues(&self.parts, part)
     }
 
     /// Decides whether this replica can follow the leader of a new epoch. Returns `Foreign` if it can't do so
@@ -159,15 +163,17 @@ impl<'a> StreamCopy<'a> {
 
     /// Decides whether this replica can follow the leader of this term.
     fn check_term(&self, term: &Term) -> Taken {
-        let is_accepted = term.id == self.checkpoint.term_id();
-        if is_accepted {
+        let is_current_term = term.id == self.checkpoint.term_id();
+        if is_current_term {
             return Taken::Yes;
         }
         let may_accept = !self.is_quorum || self.is_admitted_by(term);
+        // A rebuild restarts the log, so it doesn't continue the records that this replica has read.
         if term.is_rebuild || !may_accept {
             return Taken::Foreign;
         }
-        self.follow_from(term.basis.end)
+        let leader_end_at_election = term.basis.end;
+        self.follow_from(leader_end_at_election)
     }
 
     /// Accepts any leader, though a new one may first need a truncation.
@@ -195,9 +201,10 @@ impl<'a> StreamCopy<'a> {
         lengths: &[u32],
         bytes: &[u8],
     ) -> Result<Taken, Error> {
-        let next = self.replica.next_sequence();
-        if first < next {
+        let own_end = self.replica.next_sequence();
+        if first < own_end {
             let mut theirs = Batch::default();
+            // The last argument of `fill` is the first sequence to keep, so this keeps all events.
             fill(&mut theirs, first, lengths, bytes, first);
             match self.first_difference(&theirs)? {
                 Some(sequence) if sequence < self.promised() => return Ok(Taken::Foreign),
@@ -205,8 +212,9 @@ impl<'a> StreamCopy<'a> {
                 None => {}
             }
         }
-        fill(&mut self.batch, first, lengths, bytes, next);
-        if !self.batch.ends().is_empty() {
+        fill(&mut self.batch, first, lengths, bytes, own_end);
+        let has_new_events = !self.batch.ends().is_empty();
+        if has_new_events {
             self.replica.append_whole(&self.batch)?;
         }
         Ok(Taken::Yes)
@@ -229,25 +237,26 @@ impl<'a> StreamCopy<'a> {
 
     /// Whether the consumers on this disk take precedence over those in the log.
     fn trusts_own_disk(&self) -> bool {
-        if !self.checkpoint.is_leader() {
+        let is_former_leader = self.checkpoint.is_leader();
+        if !is_former_leader {
             return false;
         }
-        // A former leader that rereads its own records may be the only replica with later acknowledged
-        // changes. If a majority has those changes too, the log decides, because this disk may have been
-        // rolled back.
-        let others_have_changes = self.is_quorum && self.checkpoint.voters().len() >= MIN_QUORUM_VOTERS;
-        !others_have_changes
+        // Without a quorum, this disk may be the only one that has an acknowledged change. With a quorum, a
+        // majority has each such change. The log is then safer, because this disk may have been rolled back.
+        let has_quorum = self.is_quorum && self.checkpoint.voters().len() >= MIN_QUORUM_VOTERS;
+        !has_quorum
     }
 
-    /// Whether a former leader keeps its own saved state of this consumer, instead of applying the log's
-    /// state, which was saved at `logged_at`.
+    /// Whether this replica keeps its own saved state of this consumer, and ignores the one in the log.
+    /// `logged_at` is the position at which the log's state was saved.
     fn keeps_own(&self, consumer: &str, logged_at: Sequence) -> bool {
-        if !self.checkpoint.is_leader() {
+        let is_former_leader = self.checkpoint.is_leader();
+        if !is_former_leader {
             return false;
         }
         let Some(own_at) = self.replica.saved_up_to(consumer) else { return false };
         match own_at.cmp(&logged_at) {
-            // Retention may have removed the events between the two states.
+            // The log's state is older, and may need events that retention has since removed.
             Ordering::Greater => true,
             // Either state may be the newer one, since a group's ack adds no event.
             Ordering::Equal => self.trusts_own_disk(),
@@ -320,9 +329,10 @@ impl<'a> StreamCopy<'a> {
 
     /// Stores a dead letter that the leader has sent.
     pub(super) fn add_dead_letter(&mut self, stored: &[u8]) -> Result<(), Error> {
-        // Advance the count only while the log's dead letters match this replica's, without a gap. If this
-        // replica becomes the leader, it resends all dead letters beyond the count.
-        if self.replica.add_dead_letter(stored)? == self.checkpoint.dead_letters {
+        let own_number = self.replica.add_dead_letter(stored)?;
+        // The checkpoint counts this replica's oldest dead letters that are known to be in the log. The count
+        // must not skip a letter, because as a leader this replica would resend only the letters beyond it.
+        if own_number == self.checkpoint.dead_letters {
             self.checkpoint.dead_letters += 1;
         }
         Ok(())

@@ -174,6 +174,7 @@ impl GroupState {
         head: Head,
         mut open: Vec<(Sequence, State)>,
     ) -> Self {
+        // `unresolved` has the oldest event last, because loading pops the events from its end.
         open.reverse();
         let stage = format!("{GROUP_STAGE_PREFIX}{name}");
         Self {
@@ -242,7 +243,8 @@ impl GroupState {
     /// Returns the lease for a new pull.
     pub(super) fn new_lease(&mut self) -> u64 {
         if self.is_inherited {
-            // The leases of a run that was loaded from the files are unknown, so it must hand out no more.
+            // The run was loaded from the files, which don't list all leases that it has handed out. So that
+            // no lease is repeated, new leases come from a new run.
             self.begin_own_run();
         }
         self.last_lease += 1;
@@ -251,8 +253,9 @@ impl GroupState {
 
     /// Ends the run that was loaded from the group's files, and begins a new one.
     fn begin_own_run(&mut self) {
+        // Seal the loaded run, unless it is sealed already.
         self.seal_mirrored();
-        // Draw random ids until one differs from those of all ended runs, which now include the loaded run.
+        // The new run needs a random id that no sealed run has. The first id tested is the loaded run's own.
         while self.sealed_end(self.run.id).is_some() {
             self.run = Run::new(self.run.is_rerun);
         }
@@ -263,8 +266,8 @@ impl GroupState {
     /// Returns the sequence below which every event is finished. The stored open events that aren't in the
     /// dispatcher yet count as unfinished, too.
     pub(super) fn position(&self) -> Sequence {
-        let unresolved = self.unresolved.last().map_or(Sequence::MAX, |(sequence, _)| *sequence);
-        self.dispatcher.position().min(unresolved)
+        let oldest_unresolved = self.unresolved.last().map_or(Sequence::MAX, |(sequence, _)| *sequence);
+        self.dispatcher.position().min(oldest_unresolved)
     }
 
     /// Whether the group may read another event from the stream.
@@ -381,8 +384,9 @@ impl GroupState {
             let batch = self.events.batch(*sequence)?;
             let stored = batch.get(*sequence).expect("the batch has the event").to_vec();
             bytes += stored.len() + reason.len();
-            // Equal dead letters are stored only once, but a failure in a retry or a rerun is new.
             let retry_of = self.dispatcher.state(*sequence).and_then(|state| state.retry_of);
+            // Equal dead letters are stored only once. A failure in a retry, or in a rerun such as after a
+            // rewind, needs a dead letter of its own, so a prefix makes its reason differ.
             let reason = match (retry_of, self.run) {
                 (Some(letter), _) => format!("in the retry of dead letter {letter}: {reason}"),
                 (None, Run { is_rerun: true, id }) => format!("in rerun {id:06x}: {reason}"),
@@ -441,7 +445,7 @@ impl GroupState {
             read_bytes: 0,
         };
         self.skipping_missing(|this| this.fill_round(&mut round))?;
-        // Waiting workers sleep while the dispatcher has no room.
+        // This round may have used up the room. Make more now, because waiting workers sleep without it.
         self.make_room();
         self.events.forget_before(self.dispatcher.position());
         Ok(())
@@ -455,6 +459,7 @@ impl GroupState {
             if let Some(sequence) = self.next_to_offer(round.lease, last.key) {
                 last = self.offer_event(round, sequence, last)?;
             } else if self.dispatcher.frontier >= round.read_limit {
+                // The group has caught up, so the stream should keep its next events in memory.
                 self.events.follow();
                 break;
             } else if round.may_read_more() && self.make_room() {
@@ -484,14 +489,15 @@ impl GroupState {
     ) -> Result<LastEvent, GroupError> {
         let batch = Arc::clone(self.events.batch(sequence)?);
         round.offered_bytes += self.bytes_of_offer(sequence, &batch, round.offers.last());
-        let is_plain = if last.just_read == Some(sequence) {
-            // An event that was just read is known to be new, which saves a search.
+        let was_just_read = last.just_read == Some(sequence);
+        let is_new_without_key = if was_just_read {
+            // Such an event is always new, so the dispatcher needn't search for it.
             last.key.is_none()
         } else {
             self.dispatcher.is_new_without_key(sequence)
         };
         let delivery = self.dispatcher.lease(sequence, round.lease, round.until);
-        round.offers.push(Offer { sequence, attempt: delivery.attempt, is_plain, batch });
+        round.offers.push(Offer { sequence, attempt: delivery.attempt, is_plain: is_new_without_key, batch });
         self.version += 1;
         Ok(LastEvent { key: delivery.key, just_read: None })
     }
@@ -507,15 +513,15 @@ impl GroupState {
         Ok(LastEvent { key: event.key, just_read: Some(sequence) })
     }
 
-    /// Returns how much an offer of this event adds to the bytes of its round. An offer keeps its whole batch
-    /// allocated, and the budget counts only cached batches. So any other batch counts in full, unless the
-    /// `previous` offer already holds it.
+    /// Returns how many bytes an offer of this event counts against the limit of its round.
     #[inline]
     fn bytes_of_offer(&self, sequence: Sequence, batch: &Arc<Batch>, previous: Option<&Offer>) -> usize {
-        let is_held = previous.is_some_and(|previous| Arc::ptr_eq(&previous.batch, batch));
-        if is_held || self.events.is_cached(batch) {
+        let is_held_by_previous = previous.is_some_and(|previous| Arc::ptr_eq(&previous.batch, batch));
+        if is_held_by_previous || self.events.is_cached(batch) {
+            // The batch is in memory anyway, so only the event counts.
             batch.get(sequence).map_or(0, <[u8]>::len)
         } else {
+            // The offer keeps the whole batch allocated, and the memory budget covers only cached batches.
             batch.size()
         }
     }
@@ -537,14 +543,19 @@ impl GroupState {
         report: Report<'_>,
     ) -> Result<Vec<Sequence>, GroupError> {
         self.refresh()?;
-        let origin = lease.map_or(LeaseOrigin::CurrentRun, |lease| self.origin_of(lease));
+        let origin = match lease {
+            Some(lease) => self.origin_of(lease),
+            // A report without a lease is assumed to come from the worker that has the event now.
+            None => LeaseOrigin::CurrentRun,
+        };
         let mut ignored = Vec::new();
         for &sequence in sequences {
             let is_applied = match origin {
                 LeaseOrigin::CurrentRun => self.dispatcher.report(sequence, lease, report),
-                LeaseOrigin::EndedRun { lease: old_lease, end } if sequence < end => {
-                    self.restore_delivery(sequence, old_lease)?;
-                    self.dispatcher.report(sequence, lease, report)
+                // The lease of an ended run counts only below `end`. Later events may have been replaced.
+                LeaseOrigin::EndedRun { lease, end } if sequence < end => {
+                    self.restore_delivery(sequence, lease)?;
+                    self.dispatcher.report(sequence, Some(lease), report)
                 }
                 LeaseOrigin::EndedRun { .. } | LeaseOrigin::Unknown => false,
             };
@@ -562,21 +573,21 @@ impl GroupState {
     /// Leases an event to a worker again, if a crash has made the group forget that delivery. `lease` is the
     /// worker's lease, from a run that has ended.
     fn restore_delivery(&mut self, sequence: Sequence, lease: u64) -> Result<(), GroupError> {
-        // A range lease names its events, so it proves that the worker has them.
+        // Only a range lease can prove the delivery, because its number encodes the events that it covers.
         let is_proven = self.may_be_unrecorded(sequence) && lease::covers(lease, sequence);
         if !is_proven {
             return Ok(());
         }
         self.skipping_missing(|this| this.read_through(sequence))?;
-        // If the group already knows of a delivery, that one stays.
+        // Range leases are only for new events without keys. A delivery that the group knows of stays.
         if self.dispatcher.is_new_without_key(sequence) {
             self.dispatcher.lease(sequence, lease, self.after(self.options.ack_wait));
         }
         Ok(())
     }
 
-    /// Whether a pull can have delivered this event without waiting for the disk: see
-    /// [`MAX_UNRECORDED_EVENTS`].
+    /// Whether a pull can have delivered this event before the group saved that delivery. That is allowed
+    /// only for committed events near the frontier, and never for a group that follows a consumer.
     fn may_be_unrecorded(&self, sequence: Sequence) -> bool {
         let end = self.core.signal.committed().min(self.dispatcher.frontier + MAX_UNRECORDED_EVENTS);
         self.options.after.is_none() && sequence < end
@@ -590,8 +601,8 @@ impl GroupState {
         Ok(())
     }
 
-    /// Has the event of a dead letter delivered again. The letter must be this group's, and its event must
-    /// still have its sequence.
+    /// Makes the group deliver the event of a dead letter again. Refuses the letter of another consumer, and
+    /// a letter whose event was lost.
     pub(super) fn retry(&mut self, letter: &DeadLetter<'_>) -> Result<(), GroupError> {
         if letter.consumer != self.stage {
             let reason = format!("belongs to `{}`, not to `{}`", letter.consumer, self.stage);
@@ -605,8 +616,8 @@ impl GroupState {
         let sequence = letter.event.sequence;
         let is_open = self.dispatcher.state(sequence).is_some();
         if is_open {
-            // A crash may have made the group forget the dead letter. Mark the event as a retry, so that
-            // another failure gets a new dead letter.
+            // The event will be delivered anyway, perhaps because a crash has made the group forget the dead
+            // letter. Only mark it as a retry, so that another failure gets a new dead letter.
             self.dispatcher.mark_retry(sequence, letter.number as u32);
             self.version += 1;
             Ok(())
@@ -630,9 +641,10 @@ impl GroupState {
     /// Answers the retry of an event that the group has yet to read, and so will deliver anyway.
     fn retry_unread(&self, letter: &DeadLetter<'_>) -> Result<(), GroupError> {
         if self.run.is_rerun {
-            // In a rerun, such as after a rewind, that delivery serves as the retry.
+            // The group reads old events again, as after a rewind. That delivery serves as the retry.
             return Ok(());
         }
+        // An unread event can't be marked as a retry, so another failure might get no new dead letter.
         refuse_retry(letter, "has an event that the group will deliver again anyway: let a worker pull it")
     }
 
@@ -660,10 +672,12 @@ impl GroupState {
     /// Continues the group at `to` in a new run, so that no earlier lease counts any more. The unfinished
     /// events below `to` count as skipped.
     pub(super) fn rewind(&mut self, to: Sequence) {
-        let passed = self.unresolved.drain(..).filter(|(sequence, _)| *sequence < to).count();
-        self.dispatcher.counts.skipped += passed as u64;
+        // The dispatcher counts its own skipped events, but doesn't know those in `unresolved`.
+        let skipped = self.unresolved.drain(..).filter(|(sequence, _)| *sequence < to).count();
+        self.dispatcher.counts.skipped += skipped as u64;
         self.dispatcher.rewind(to);
-        self.run = Run::new(true);
+        let is_rerun = true;
+        self.run = Run::new(is_rerun);
         self.sealed = Vec::new();
         self.is_inherited = false;
         self.version += 1;
@@ -676,6 +690,7 @@ impl GroupState {
         self.dispatcher.shrink();
         self.unresolved.shrink_to_fit();
         let open = self.dispatcher.open_events();
+        // Leave room for at least one more event, but keep memory reserved only for the open ones.
         self.room = (open + 1).next_multiple_of(RESERVATION_STEP_EVENTS);
         self.memory.resize(open * OPEN_EVENT_BYTES);
     }
@@ -686,14 +701,15 @@ impl GroupState {
         let now = self.now();
         let time = SystemTime::now();
         let head = self.head();
-        // Once the changes have cost as much as the whole state, that is saved again.
+        // All saves of changes together may write at most as many bytes as the last whole state had.
         if let Some(changes) = self.encode_changes(&head, now, time)
             && changes.len() <= self.change_bytes_left
         {
             self.change_bytes_left -= changes.len();
             return Save::Changes(changes);
         }
-        let open = self.dispatcher.states().chain(self.unresolved.iter().rev().copied());
+        let unresolved_oldest_first = self.unresolved.iter().rev().copied();
+        let open = self.dispatcher.states().chain(unresolved_oldest_first);
         let whole = stored::encode(&head, open, now, time);
         self.reset_changes(&whole);
         Save::Whole(whole)
@@ -709,23 +725,25 @@ impl GroupState {
         }
     }
 
-    /// Forgets the tracked changes, now that the `whole` state is encoded. If that state is large and fully
-    /// loaded, tracking begins anew, so that later saves can write only what has changed since.
+    /// Forgets the tracked changes, because the encoded `whole` state includes them. A large state becomes
+    /// the new base, so that later saves can write only what has changed since.
     fn reset_changes(&mut self, whole: &[u8]) {
         self.dispatcher.changes = None;
-        if whole.len() > MAX_SMALL_STATE_BYTES && self.unresolved.is_empty() {
+        let dispatcher_has_all_events = self.unresolved.is_empty();
+        if whole.len() > MAX_SMALL_STATE_BYTES && dispatcher_has_all_events {
             self.base_hash = stored::hash(whole);
             self.change_bytes_left = whole.len();
             self.dispatcher.track_changes();
         }
     }
 
-    /// Encodes the changes since the last whole state, or returns `None` if the whole state must be saved.
+    /// Encodes the changes since the base, which is the state that was last saved whole. Returns `None` if
+    /// the whole state must be saved instead.
     fn encode_changes(&self, head: &Head, now: Millis, time: SystemTime) -> Option<Vec<u8>> {
         let changes = self.dispatcher.changes.as_ref()?;
-        // Once all events that the last whole state had read are finished, that state would do nothing but
-        // hold back retention, so it is replaced.
-        let is_base_finished = self.dispatcher.position() >= changes.frontier;
+        // Once all events of the base are finished, the base only holds back retention, so it is replaced.
+        let base_frontier = changes.frontier;
+        let is_base_finished = self.dispatcher.position() >= base_frontier;
         if is_base_finished || self.core.notes.saves_whole_groups() {
             return None;
         }

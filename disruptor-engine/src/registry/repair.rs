@@ -46,8 +46,8 @@ impl Named {
 }
 
 impl Consumers {
-    /// Rewrites each torn file from its readable copy. A stream that is about to lead can no longer get the
-    /// lost save from another replica.
+    /// Rewrites each torn file from its readable copy, which may be one save behind. Call this when the
+    /// stream is about to lead, because from then on no other replica can supply the lost save.
     pub(crate) fn accept_torn_files(&self) {
         for named in self.all() {
             let Some(path) = lock(&named.torn).take() else { continue };
@@ -82,16 +82,19 @@ impl Consumers {
         files::verify(&named.snapshot_path())
     }
 
-    /// Rewrites the damaged file, and records the repair. A state without an intact copy is an error.
+    /// Rewrites the damaged file, and records the repair.
     fn repair_flaw(&self, named: &Named, flaw: Flaw) -> Result<(), Error> {
         if let Flaw::State(error) = flaw {
+            // The consumer's state has no intact copy to restore it from.
             return Err(error);
         }
         let Some(Damage { path, .. }) = flaw.damage() else { return Ok(()) };
         let is_slot = SLOTS.iter().any(|slot| path.ends_with(slot));
         if is_slot {
+            // A slot is one of the two copies of a group's state. It is restored from the other copy.
             named.rewrite_slot()?;
         } else {
+            // The position and the outcomes are restored from memory.
             named.rewrite()?;
         }
         self.findings.add_repair(format!("{} was damaged, and is rewritten", path.display()));

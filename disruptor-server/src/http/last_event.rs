@@ -48,6 +48,7 @@ fn parse_id(text: &str) -> Option<LastEvent> {
         None => (sequence_and_time, None),
     };
     let sequence: Sequence = digits.parse().ok()?;
+    // A reader that has received no event yet has the id -1.
     if sequence >= -1 { Some(LastEvent { sequence, time, instance }) } else { None }
 }
 

@@ -249,12 +249,14 @@ impl Stages {
         let statuses = self.supervised(stream);
         let consumers = stream.consumers();
         let committed = stream.committed().unsigned_abs();
-        let position = |name: &String| {
+        let position_of = |name: &String| {
             let consumer = consumers.iter().find(|consumer| consumer.name == *name);
             consumer.map_or(0, |consumer| consumer.position.unsigned_abs())
         };
         let describe = |(stage, status): (&Stage, Status)| {
-            let slowest_upstream = stage.after.iter().filter(|name| *name != JOURNAL).map(position).min();
+            // The journal isn't a consumer. A stage that follows only the journal may read up to `committed`.
+            let upstream_stages = stage.after.iter().filter(|name| *name != JOURNAL);
+            let readable_end = upstream_stages.map(position_of).min().unwrap_or(committed);
             let Counts { passed, filtered, rejected, dead, expired, uncounted, .. } = status.counts;
             build!(StageStatus {
                 name: status.name,
@@ -262,7 +264,7 @@ impl Stages {
                 position: status.position,
                 counts: build!(StageCounts { passed, filtered, rejected, dead, expired, uncounted }),
                 lag: committed.saturating_sub(status.position),
-                waiting: slowest_upstream.unwrap_or(committed).saturating_sub(status.position),
+                waiting: readable_end.saturating_sub(status.position),
                 handled: status.handled,
                 withheld: status.withheld,
                 failed: status.dead,

@@ -144,12 +144,12 @@ impl Deliveries {
     /// Whether the stage's position must be stored now. A restart sends the events after the stored position
     /// again, and a target drops these duplicates only while it remembers their ids.
     pub(super) fn must_store(&self) -> bool {
-        if self.has_stored_a_delivery {
-            self.targets.values().any(|target| target.growth_since_first_unstored() > MAX_UNSTORED_EVENTS)
-        } else {
-            // The first events after a start may be resent ones, whose ids a target has only in its memory.
-            self.has_unstored_deliveries()
+        if !self.has_stored_a_delivery {
+            // The first events after a start may be such duplicates already. A target may have their ids only
+            // in its memory, so store the position as soon as they are delivered.
+            return self.has_unstored_deliveries();
         }
+        self.targets.values().any(|target| target.growth_since_first_unstored() > MAX_UNSTORED_EVENTS)
     }
 
     /// Whether any target has got events since the stage's position was stored.
@@ -159,7 +159,8 @@ impl Deliveries {
 
     /// Records that the stage's position was stored.
     pub(super) fn stored(&mut self) {
-        // A store before the first delivery doesn't count, because the resent events are still to come.
+        // `must_store` asks for a store right after the first delivery since the start. An earlier store must
+        // not count as that one.
         if self.has_unstored_deliveries() {
             self.has_stored_a_delivery = true;
         }

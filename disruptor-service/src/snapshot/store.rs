@@ -24,9 +24,10 @@ pub fn first_output(log: &Stream) -> Result<Sequence, Failure> {
     if has_whole_log && moved_at == 0 {
         return Ok(0);
     }
-    // Start at the older snapshot, unless that is from before the states were moved to other workers.
+    // Start at the older of the two snapshots, unless a reshard has since moved states to other workers. A
+    // replay from before that move wouldn't lead to the current states.
     let produced = match candidates(log)?.as_slice() {
-        [_, older] if older.age.next >= moved_at => older.produced,
+        [_newest, older] if older.age.next >= moved_at => older.produced,
         [newest, ..] => newest.produced,
         [] => Produced::NONE,
     };
@@ -37,7 +38,7 @@ pub fn first_output(log: &Stream) -> Result<Sequence, Failure> {
 fn last_move_of_states(log: &Stream) -> Result<Sequence, Failure> {
     match Manifest::load(log) {
         Ok(manifest) => Ok(manifest.map_or(0, |manifest| manifest.moved_at())),
-        // If the manifest is damaged, the snapshots have its copy.
+        // The manifest may be damaged. Fall back on the copy of it in the newest snapshot.
         Err(_) => Ok(candidates(log)?.first().map_or(0, |newest| newest.moved_at)),
     }
 }
@@ -122,14 +123,15 @@ impl Store {
         Ok(Self { log: log.clone(), hold, newest: None })
     }
 
-    /// Replaces the older of the two snapshots. Retention may then remove the log entries before the snapshot
-    /// that was kept.
+    /// Stores a snapshot that ends at `next`, in place of the older of the two stored snapshots.
     pub(crate) fn save(&mut self, next: Sequence, bytes: &[u8]) -> Result<(), Failure> {
         let previous = self.newest.or_else(|| self.read_newest());
+        // The two notes take turns, so the previous snapshot stays.
         let note = previous.map_or(0, |previous| 1 - previous.note);
         self.log.save_note(NOTES[note], bytes).map_err(Failure::storage)?;
         self.newest = Some(Stored { note, next });
         if let Some(previous) = previous {
+            // Let retention remove the entries that are needed neither by the previous snapshot nor for ids.
             let kept_from = previous.next.min(self.first_kept_for_ids(next));
             assert!(kept_from <= next, "retention keeps the entries that follow the new snapshot");
             self.hold.advance(kept_from);
@@ -138,10 +140,10 @@ impl Store {
         Ok(())
     }
 
-    /// Returns the first entry that must stay for its id, given a new snapshot that ends at `next`. After a
-    /// restart, the log rebuilds its ids by reading the calls in the id window.
+    /// Returns the first entry to keep so that retried calls are still detected after a restart. The log then
+    /// rereads the ids of its last `id_window` entries. `next` is the end of the new snapshot.
     fn first_kept_for_ids(&self, next: Sequence) -> Sequence {
-        // A retention by age takes precedence, because it limits how long a call may be stored.
+        // A retention by age limits how long a call may be stored, so then no entry is kept just for its id.
         if self.log.retention_age().is_some() { next } else { next - self.log.id_window() }
     }
 

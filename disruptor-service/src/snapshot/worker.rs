@@ -80,6 +80,7 @@ pub(crate) fn check_state<S: State>(saved: &[u8], initial: &S, pristine: Option<
     check_unshared(initial, pristine)?;
     let is_still_initial = pristine == Some(fingerprint(saved));
     if is_still_initial {
+        // Until the state changes, `check_unshared` can't detect shared data, so a load isn't safe yet.
         return Ok(());
     }
     let mut loaded = initial.clone();

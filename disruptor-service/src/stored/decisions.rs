@@ -35,8 +35,8 @@ pub(crate) struct Decisions {
 
 /// Returns where the log ended when a divergence was last accepted.
 ///
-/// Returns `None` if none was, or if an earlier release has recorded the acceptance, because the replicas
-/// then keep their own outputs.
+/// Only an acceptance that makes all replicas copy the outputs of one replica counts. Those that earlier
+/// releases have recorded don't do that, so they give `None`.
 #[doc(hidden)]
 pub fn last_acceptance(log: &Stream) -> Result<Option<Sequence>, Failure> {
     let decisions = Decisions::load(log)?;

@@ -272,11 +272,13 @@ impl Node {
     /// Performs the actions that the SWIM library has requested.
     fn settle(&mut self) {
         while let Some((after, timer)) = self.effects.to_schedule() {
+            // This counter gives timers with the same deadline different keys.
             self.timer += 1;
             self.timers.insert((self.now + after, self.timer), timer);
         }
         while let Some((to, packet)) = self.effects.to_send() {
-            // This number tells the receiver whether its copy of this node's pipeline list is behind.
+            // Each packet begins with the number of the last change to this node's pipeline list. The
+            // receiver can then tell whether its copy of the list is behind.
             let last_change = self.services.last();
             let content = [&last_change.to_be_bytes(), &packet[..]].concat();
             self.send(Kind::Gossip, to.session, to.address, &content);
@@ -284,6 +286,7 @@ impl Node {
         while let Some(news) = self.effects.to_notify() {
             match news {
                 OwnedNotification::MemberUp(node) | OwnedNotification::Rename(_, node) => {
+                    // Start keeping a copy of that node's pipeline list.
                     self.copies.begin(node.session);
                 }
                 // The cluster has declared this node dead.
@@ -320,6 +323,7 @@ impl Node {
     /// Switches to a new identity, which invalidates all packets addressed to the old session.
     fn change_session(&mut self) {
         let current = self.identity();
+        // The new identity has the next generation, so that all nodes prefer it to the current one.
         let mut identity = current.after(current.generation);
         identity.session = self.rng.random();
         self.windows = Windows::default();

@@ -106,6 +106,7 @@ impl Nats {
     /// that remains, however many streams have it.
     pub(crate) fn check_streams(&self, pipelines: &[(String, u64)]) -> Vec<String> {
         let settings = self.settings();
+        // No size limit is below 0 bytes, so the list's limit is never raised.
         let list =
             Expected { title: "the list of pipelines".to_owned(), name: list_name(settings), bytes: 0 };
         let logs = pipelines.iter().map(|(name, id)| Expected {

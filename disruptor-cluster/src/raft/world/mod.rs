@@ -45,13 +45,14 @@ pub(crate) trait World: Send + Sync {
         Ok(())
     }
 
-    /// Whether the threads on the way of an event have to share cores: those of the socket, of Raft, of the
-    /// disk and of a stage.
+    /// Whether there are too few cores for the four threads that an event passes through: the socket's,
+    /// Raft's, the disk's and a stage's.
     fn has_few_cores(&self) -> bool {
         std::thread::available_parallelism().map_or(1, usize::from) < 4
     }
 
-    /// Returns a number that differs for a copy of this directory, if the file system has one.
+    /// Returns the directory's creation time in nanoseconds, if the file system records it. A copy of the
+    /// directory has another creation time, so this tells the two apart.
     fn birth(&self, directory: &Path) -> Option<u64> {
         Some(directory.metadata().ok()?.created().ok()?.duration_since(UNIX_EPOCH).ok()?.as_nanos() as u64)
     }

@@ -62,6 +62,7 @@ impl Page {
     /// an error has ended the page, so that more events may follow.
     fn close(&mut self, is_cut_short: bool) -> Bytes {
         self.is_complete = true;
+        // A consumer reports 0 until it has begun to read, but the next page must not start before this one.
         let next = self.reading.next_sequence().max(self.range.start);
         let has_more = is_cut_short && next < self.range.end;
         format!("],\"next\":{next},\"more\":{has_more}}}\n").into()

@@ -72,7 +72,9 @@ impl ServiceCrashes {
         let Some(record) = state.records.iter().find(|it| it.place == place && self.is_culprit(it)) else {
             return Ok(());
         };
-        let action = if place.sequence == Activity::Save as Sequence { "snapshot" } else { "restart" };
+        // Saving a state has no sequence, so `Activity::Save` stands in for one.
+        let is_saving = place.sequence == Activity::Save as Sequence;
+        let action = if is_saving { "snapshot" } else { "restart" };
         Err(format!(
             "it crashed the server's process {} times, and won't run again until you run \
              `disruptor service {action} {}`",

@@ -140,16 +140,17 @@ impl Exec {
     }
 
     /// Stops the program, because any further output would be mistaken for responses to the next events.
-    /// Returns the failure, which counts as an attempt only if the events may be the cause.
+    /// Returns `Failure::Attempt` if the events may have caused the trouble, and otherwise `Failure::Wait`.
     fn end_program(&mut self, trouble: Trouble) -> Failure {
         self.program = None;
         match trouble {
             Trouble::Broken(reason) => Failure::Wait(reason),
-            // SIGTERM usually comes from a service manager. If it comes again, an event may be the cause.
+            // The first SIGTERM since the last response probably comes from a service manager.
             Trouble::Terminated(reason) if !self.was_terminated => {
                 self.was_terminated = true;
                 Failure::Wait(reason)
             }
+            // A repeated SIGTERM, like any other failure, may be caused by an event.
             Trouble::Failed(reason) | Trouble::Terminated(reason) => Failure::Attempt(reason),
             // The program's extra lines may be a late banner, so wait longer at its next start.
             Trouble::Early(reason) => {
@@ -178,11 +179,12 @@ fn refusal(answer: &[u8], may_be_data: bool) -> Option<Outcome> {
     reason_under("reject", &fields, may_be_data).map(Outcome::Rejected)
 }
 
-/// Returns the reason for a refusal that the fields of a response give under `key`, if they give one.
+/// Returns the reason for a refusal, if the response's field `key` holds one. `may_be_data` means that this
+/// field may be ordinary data instead.
 fn reason_under(key: &str, fields: &BTreeMap<String, &RawValue>, may_be_data: bool) -> Option<String> {
     let json = fields.get(key)?.get();
     let string = serde_json::from_str::<String>(json).ok();
-    // A string under the object's only key is always a refusal, even where the key may be data.
+    // A response such as `{"error": "text"}`, without other fields, is a refusal despite `may_be_data`.
     if fields.len() == 1 && string.is_some() {
         return string;
     }
@@ -190,7 +192,7 @@ fn reason_under(key: &str, fields: &BTreeMap<String, &RawValue>, may_be_data: bo
     if may_be_data || is_unset {
         return None;
     }
-    // Any other value is a refusal, so that a stage that guards later stages lets nothing doubtful pass.
+    // Any other value is a refusal too. The program may guard later stages, so a doubtful event mustn't pass.
     Some(string.unwrap_or_else(|| format!("the program answered `{key}`: {json}")))
 }
 

@@ -94,16 +94,18 @@ impl Client {
         let failed_to_connect = std::mem::take(&mut state.is_connecting);
         match sent {
             Ok(response) => {
+                // The target is up, so the connector can stop checking that new connections stay open.
                 state.verifies = false;
                 Ok(response.map(read_beginning))
             }
             Err(error) if failed_to_connect => Err(Error::Unreachable(error.to_string())),
             Err(ureq::Error::Timeout(_)) => Err(Error::Timeout),
             Err(ureq::Error::Io(error)) if is_disconnect(&error) => {
-                let broken = Error::Broken { reason: error.to_string(), is_verified: state.verifies };
-                // From now until the next response, check that each new connection stays open.
+                // After a disconnect, the connector checks each new connection until a response arrives. If
+                // those checks were on already, this request's connection has passed them.
+                let is_verified = state.verifies;
                 state.verifies = true;
-                Err(broken)
+                Err(Error::Broken { reason: error.to_string(), is_verified })
             }
             Err(error) => Err(Error::Unreachable(error.to_string())),
         }

@@ -53,10 +53,10 @@ async fn ask_majority(cluster: Arc<Cluster>, service: Arc<ServiceHost>, timeout:
     }
 }
 
-/// Calls [`confirm`] periodically, and returns its first error. A client that resumes a session then doesn't
-/// spend its grace period waiting for a server that may no longer lead. Never completes unless an earlier
-/// connection has called `confirm`, because it uses the `silence` of the last such call.
+/// Waits until this server may no longer lead, and returns the error from [`confirm`]. A client that resumes
+/// a session must not spend its grace period waiting for such a server.
 pub(super) async fn doubt(peer: &Peer) -> ApiError {
+    // Use the `silence` of the connection that last called `confirm`. If none has, wait forever.
     let Some(silence) = lock(&peer.service.leader_check).silence else { return std::future::pending().await };
     loop {
         tokio::time::sleep(silence / 10).await;
