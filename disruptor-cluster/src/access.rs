@@ -43,8 +43,11 @@ pub(crate) struct Address<'a> {
 /// Unlike a URL parser, this allows `/`, `#` and `@` in passwords. Otherwise part of such a password would be
 /// parsed as the host name and leak into error messages.
 pub(crate) fn split(address: &str) -> Address<'_> {
-    let is_scheme = |end: &usize| address[..*end].bytes().all(|byte| byte.is_ascii_alphabetic());
-    let (scheme, rest) = address.split_at(address.find("://").filter(is_scheme).map_or(0, |end| end + 3));
+    let scheme_length = match address.split_once("://") {
+        Some((name, _)) if name.bytes().all(|byte| byte.is_ascii_alphabetic()) => name.len() + "://".len(),
+        _ => 0,
+    };
+    let (scheme, rest) = address.split_at(scheme_length);
     match rest.rsplit_once('@') {
         Some((login, host)) => Address { scheme, login: Some(login), host },
         None => Address { scheme, login: None, host: rest },

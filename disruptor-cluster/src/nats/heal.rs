@@ -81,7 +81,7 @@ impl Node {
                 return Ok(false);
             }
         };
-        // If moving files aside fails here, the next attempt checks again that a leader serves.
+        // A failed cure isn't remembered, so the next attempt checks again that a leader can send the files.
         self.apply_cure(&cure, &file)?;
         self.report_cure(&cure, file.path());
         Ok(matches!(cure, Cure::Refetch))
@@ -100,7 +100,10 @@ impl Node {
         match (cure, file) {
             (Cure::Patched, _) => Ok(()),
             (Cure::Replace(part), _) => self.give_up_part(part),
-            (Cure::Refetch, DamagedFile::OfStream(_)) => self.reset(0),
+            (Cure::Refetch, DamagedFile::OfStream(_)) => {
+                let first_sequence = 0;
+                self.reset(first_sequence)
+            }
             (Cure::Refetch, DamagedFile::Checkpoint(_)) => self.set_aside("its checkpoint is damaged"),
         }
     }
@@ -188,13 +191,14 @@ impl Node {
 
     /// Moves a damaged directory of the stream aside. The next catch-up from the leader fetches it again.
     fn give_up_part(&mut self, part: &Path) -> Result<(), Error> {
-        // First store that this replica has no say in elections and needs a snapshot. Once the directory is
-        // moved, nothing else shows that it is missing.
+        // Update the checkpoint first, because nothing else shows after a crash that the directory is
+        // missing. Until the replica has caught up from a snapshot, it has no say in elections.
         let Some(mut checkpoint) = NatsCheckpoint::stored(self.directory())? else { return Ok(()) };
         checkpoint.forget_rank();
         checkpoint.needs_snapshot = true;
         checkpoint.dead_letters = 0;
         checkpoint.write(self.directory())?;
+        // With its witness file still there, the moved directory would count as lost.
         files::remove_witness(part).map_err(|error| self.failed(&error))?;
         if part.exists() {
             move_aside(part).map_err(|error| self.failed(&error))?;
@@ -244,10 +248,10 @@ impl Node {
         Ok(true)
     }
 
-    /// Whether to give up on an event that no donor has sent. Only a response of the leader decides that,
-    /// because a replica that is silent may still send the event later.
+    /// Whether to give up on an event that no donor has sent. That is so if the leader has removed the event,
+    /// or has another history. Silence proves nothing, because a silent replica may send the event later.
     async fn is_lost_for_good(&self, sequence: Sequence, donors: &Donors) -> bool {
-        // Ask for no events, only to learn where the leader's response begins.
+        // Ask the leader for an empty range. Its response begins later if it has removed the event.
         let response = fetch_events(&self.rpc, donors.term, sequence..sequence).await;
         let is_removed_by_retention = response.is_some_and(|batch| batch.first() > sequence);
         is_removed_by_retention || donors.leader_history == History::Different
@@ -255,6 +259,7 @@ impl Node {
 
     /// Finds the replicas that share this replica's history, because they too have `own_event` at `sequence`.
     async fn find_donors(&self, leader: Option<TermBeat>, sequence: Sequence, own_event: &[u8]) -> Donors {
+        // Only a leader checks a request's term, so without a leader any value will do.
         let term = leader.map_or(0, |it| it.term);
         let mut replicas = Vec::new();
         for other in salvage::find_others(&self.rpc, self.own_name()).await {
@@ -262,7 +267,8 @@ impl Node {
                 replicas.push(other);
             }
         }
-        // `self.rpc` addresses whichever node leads. A leader of an earlier version responds only there.
+        // The loop misses a leader that runs an earlier release. So also ask through `self.rpc`, which
+        // addresses whichever node leads.
         let leader_history = match leader {
             Some(_) => compare_history(&self.rpc, term, sequence, own_event).await,
             None => History::Unknown,
@@ -310,6 +316,7 @@ async fn fetch_events(rpc: &Rpc, term: u64, events: Range<Sequence>) -> Option<B
     let response = download(rpc, &Ask::Stored { term, from: events.start, to: events.end }).await?;
     let Ok(Record::Events { first, lengths, bytes }) = Record::decode(&response) else { return None };
     let mut batch = Batch::default();
-    fill(&mut batch, first, &lengths, &bytes, first);
+    let keep_from = first;
+    fill(&mut batch, first, &lengths, &bytes, keep_from);
     Some(batch)
 }

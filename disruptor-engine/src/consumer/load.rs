@@ -12,7 +12,8 @@ use crate::ConsumeError;
 const READ_BYTES: usize = 64 << 10;
 
 impl Consumer {
-    /// Asks the journal's thread to keep new batches in memory, and to sync them at once.
+    /// Asks the journal's thread to keep new batches in memory, and to sync them at once. Also closes
+    /// `follow`, the reader of the journal's files.
     pub(crate) fn go_live(&mut self) {
         if !self.is_live {
             self.is_live = true;
@@ -34,7 +35,8 @@ impl Consumer {
         if self.batch.get(sequence).is_some() {
             return Ok(());
         }
-        // A batch moves from the unwritten ones to the window and the journal, so look in that order.
+        // A batch moves from `unwritten` to the window and the journal's files. Search in that order, so that
+        // a batch that moves meanwhile isn't missed.
         let unwritten = self.core.unwritten.as_ref().and_then(|unwritten| unwritten.find(sequence));
         if let Some(batch) = unwritten.or_else(|| self.core.window.find(sequence)) {
             self.batch = batch;
@@ -47,7 +49,7 @@ impl Consumer {
     /// Loads a batch with the next event from the journal's files.
     fn load_from_files(&mut self) -> Result<(), ConsumeError> {
         let sequence = self.next;
-        let read = self.read_with_retry();
+        let read_result = self.read_with_retry();
         if self.batch.get(sequence).is_some() {
             return Ok(());
         }
@@ -56,7 +58,7 @@ impl Consumer {
         if self.core.signal.has_ended() {
             return Err(ConsumeError::Closed { sequence });
         }
-        read.inspect_err(|error| self.note_read_error(error))?;
+        read_result.inspect_err(|error| self.note_read_error(error))?;
         // The files can be read, but end before the event.
         Err(ConsumeError::Closed { sequence })
     }
@@ -116,14 +118,14 @@ impl Consumer {
                 Ok(Some(event)) => batch.push(event.bytes),
                 Ok(None) => break,
                 Err(error) if batch.size() == 0 => return Err(error.into()),
-                // The events before the damage are intact. The next read fails again.
+                // Deliver the intact events first. The next read reopens the files, and meets the error.
                 Err(_) => {
                     self.follow = None;
                     break;
                 }
             }
-            // The events of a conditional append must stay together. A frame of the journal doesn't say
-            // whether it holds such an append, so every event is joined with the rest of its frame.
+            // Mark the rest of the journal's frame as belonging together with this event. Any frame may hold
+            // a conditional append, whose events must stay together.
             let just_read = batch.end() - 1;
             batch.join(just_read..follow.frame_end());
         }

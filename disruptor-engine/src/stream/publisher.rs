@@ -159,8 +159,8 @@ impl<'a> Encoder<'a> {
                 if !is_new {
                     continue;
                 }
-                // Beside an id, some versions are reserved for the metadata of idempotency keys, their
-                // `Mark`. Remove such a version, so that it isn't misread.
+                // An event with an idempotency key stores a `Mark` in its version field. This message has an
+                // id too, so remove a version that would be mistaken for a mark.
                 message = message.without_mark();
             }
             let is_timer = message.due.is_some();
@@ -225,10 +225,9 @@ impl Publisher {
         &self.core.options.memory
     }
 
-    /// Frees the buffer for encoded events if it is large and the stream has a memory budget. Returns
-    /// `result` unchanged. A large buffer usually remains only after a failed call, because a successful call
-    /// moves it into the queue.
+    /// Ends a call: frees a large buffer if the stream has a memory budget, and passes `result` through.
     fn shrink<T>(&mut self, result: T) -> T {
+        // This mostly matters after a failure, because a successful call moves a large buffer into the queue.
         if self.stored.capacity() > FULL_BATCH_BYTES && self.memory().is_limited() {
             self.stored = Vec::new();
         }
@@ -428,12 +427,14 @@ impl Publisher {
         let events = messages.len();
         assert!(events > 0, "an empty batch has no first event");
         let waits = false;
-        let Sent { epoch, first: appended } = inlet.with_queue(core, waits, previous, |queue: &Queue| {
-            let appender = queue.try_append(events)?;
-            // The closure fails only if the queue refuses the events. Other errors come back in `appended`.
-            Ok(core.append_in_place(queue, appender, messages.clone(), max_bytes))
-        })?;
-        let first = appended?;
+        // The closure returns a nested result. The outer one fails if the queue refuses the events. The inner
+        // one becomes `append_result`.
+        let Sent { epoch, first: append_result } =
+            inlet.with_queue(core, waits, previous, |queue: &Queue| {
+                let appender = queue.try_append(events)?;
+                Ok(core.append_in_place(queue, appender, messages.clone(), max_bytes))
+            })?;
+        let first = append_result?;
         Receipt::replace(receipt, core, epoch, first, events);
         Ok(first)
     }
@@ -550,8 +551,8 @@ impl Publisher {
     /// Checks whether [`try_publish_once`](Self::try_publish_once) would accept the key, without publishing
     /// anything.
     ///
-    /// The key may say whether its request has more events after these. If these events are all stored
-    /// already, the stream keeps what the key says, until the stream is closed.
+    /// The check has one side effect. If all of these events are stored already, the stream notes from the
+    /// key whether more events follow them. It remembers that until it is closed.
     ///
     /// # Errors
     /// Returns [`PublishError::KeyReused`] or [`PublishError::KeyExpired`].
@@ -651,7 +652,8 @@ impl StreamCore {
         }
         // The journal's thread sets the events' time.
         appender.leave_unstamped(events);
-        Ok(appender.finish(events, Duration::ZERO))
+        let no_linger = Duration::ZERO;
+        Ok(appender.finish(events, no_linger))
     }
 
     /// Encodes the messages into the batch, where they begin at the sequence `first`. Returns the reservation
@@ -673,11 +675,11 @@ impl StreamCore {
         Ok(reservation)
     }
 
-    /// Returns the end of the id window, which is normally the next sequence. An id expires once its event is
-    /// `id_window` sequences before that end.
+    /// Returns where the id window ends. An id expires once its event is `id_window` sequences before that.
     fn end_of_id_window(&self) -> Sequence {
         let last_removed = self.tail().first_sequence().unwrap_or(0) - 1;
-        // The ids of events that retention has removed expire too. A restart couldn't restore them anyway.
+        // The end is normally the next sequence. Move it further if that is needed to expire the ids of the
+        // events that retention has removed. A restart couldn't restore those ids anyway.
         let end_that_expires_removed = last_removed + self.options.id_window;
         self.next_sequence().max(end_that_expires_removed)
     }
@@ -735,8 +737,8 @@ fn send_in_parts(
         let Sent { epoch, first } =
             inlet.with_queue(core, waits, previous, |queue| core.append_copy(queue, part, is_atomic))?;
         let part_events = part.ends.len();
-        // Add the part's ids at once, because it may be stored although a later part fails. If the part is
-        // lost instead, recovery forgets its ids, but only after the caller has unlocked `ids`.
+        // Add this part's ids now, because the part may be stored even if a later one fails. If the journal
+        // loses the part, its recovery waits for the lock on `ids`, and then removes them again.
         ids.add_part(sent_events..sent_events + part_events, first);
         sent_events += part_events;
         let end = first + part_events as Sequence;
@@ -747,8 +749,8 @@ fn send_in_parts(
 
 /// Returns a receipt that names the event before `end`, and counts `events` events.
 fn receipt_of_parts(core: &Arc<StreamCore>, epoch: usize, end: Sequence, events: usize) -> Receipt {
-    // Other events may lie between the parts, so this needn't be the real first event. That is harmless,
-    // because `Receipt::new` uses it only to compute the last.
+    // `Receipt::new` computes the last event from the first, as if the events were consecutive. Other events
+    // may lie between the parts, so pass the first sequence that leads to the right last one.
     let first_without_gaps = end - events as Sequence;
     Receipt::new(core, epoch, Some(first_without_gaps), events, None)
 }
@@ -756,9 +758,10 @@ fn receipt_of_parts(core: &Arc<StreamCore>, epoch: usize, end: Sequence, events:
 /// Returns the key for the rest of a call, without its first `skipped` events.
 #[inline]
 fn key_after(key: IdempotencyKey<'_>, skipped: usize) -> IdempotencyKey<'_> {
-    // The key must still say whether its request has more events. With an event count of 0, `of_event`
-    // leaves that unchanged.
-    key.of_event(skipped, 0)
+    // The key must still say whether more events follow the call. `of_event` keeps that only for a call's
+    // last event, so pretend that the call ends with the first remaining event.
+    let call_events = skipped + 1;
+    key.of_event(skipped, call_events)
 }
 
 /// Encodes the messages at the end of a batch, with a placeholder for their time. Returns the new events.

@@ -65,6 +65,7 @@ impl<T: Task> Supervisor<T> {
             keeps_thread_until += MIN_THREAD_TIME;
         }
         loop {
+            // If `try_park` has saved an unfinished wait, go on with it. Otherwise take the next step.
             let step = parking.step.take().unwrap_or_else(|| self.step());
             let wait = match step {
                 Step::Busy => continue,
@@ -75,10 +76,11 @@ impl<T: Task> Supervisor<T> {
                 }
                 Step::Backoff(until) => Wait { step, deadline: Some(until) },
             };
-            // The supervisor parks only if its wait lasts until the stream is idle, and until `parks_at`.
+            // Keep the thread for as long as the stream is active.
             if self.wait_for_idle_stream(wait) != Some(Ending::StreamIsIdle) {
                 continue;
             }
+            // The stream is idle. Wait here until `parks_at`, and then park, unless the wait is over.
             let parks_at = self.parks_at(parking, &policy).max(keeps_thread_until);
             self.wait_on_thread(wait, parks_at);
             if self.try_park(wait, parking, &policy, waker) {
@@ -121,7 +123,7 @@ impl<T: Task> Supervisor<T> {
         if self.is_interrupted(wait) || wait.has_expired() {
             return false;
         }
-        // The wait isn't over, so the supervisor goes on with it, whether or not it parks now.
+        // Save the unfinished wait, so that `run_until_idle` goes on with it even if parking fails below.
         parking.step = Some(wait.step);
         if !self.consumer.core.is_idle() {
             return false;

@@ -57,12 +57,13 @@ pub(super) fn wait(
 pub(super) struct Buffers(Option<Reservation>);
 
 impl Buffers {
-    /// Reserves this many bytes for the buffers. If the budget has no room within `FILE_TIMEOUT`, or the
-    /// input is told to stop, it exceeds the budget. Call this on the input's thread, whose account it uses.
+    /// Reserves this many bytes for the buffers. Call this on the input's thread, whose account it uses.
     pub(super) fn resize(&mut self, bytes: usize) {
         INPUT.with_borrow(|Input { account, progress }| {
             let reservation = self.0.get_or_insert_with(|| account.empty(Use::Inputs));
-            if !wait(reservation, bytes, FILE_TIMEOUT, progress) {
+            let is_reserved = wait(reservation, bytes, FILE_TIMEOUT, progress);
+            if !is_reserved {
+                // The wait has timed out, or the input must stop. Exceed the budget, so that it can go on.
                 reservation.resize(bytes);
             }
         });
@@ -71,6 +72,7 @@ impl Buffers {
 
 /// Decompresses a source if it is compressed. Reading fails if it would need most of the budget.
 pub(super) fn decompress<'a>(source: impl Read + Send + 'a) -> io::Result<Decompressed<'a>> {
+    // The inputs' share is a quarter of the budget, so this is three quarters.
     let max_bytes = INPUT.with_borrow(|input| input.account.share(Use::Inputs).saturating_mul(3));
     let mut buffers = Buffers::default();
     decompress_with(source, move |bytes| {

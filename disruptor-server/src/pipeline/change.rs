@@ -48,16 +48,16 @@ pub(super) fn finish(
                 new.name,
                 system::explain(&error)
             ));
-            // Keep the copy, so that the next opening of the pipeline tries again. The new definition stays
-            // too, because some stages of the old one may have lost their positions already.
+            // Keep the old definition's copy, so that the next opening of the pipeline tries again. The
+            // change can't be undone, because some old stages may have lost their positions already.
             return;
         }
     }
     remove_previous(directory);
 }
 
-/// Returns the different definitions that `new` replaces: the stored copy, and `before`. The copy may be the
-/// older one, if an earlier change was interrupted.
+/// Returns the definitions that `new` replaces, without duplicates. Besides `before`, there may be a stored
+/// copy of an even older definition, if an earlier change was interrupted.
 fn old_definitions(directory: &Path, before: Option<Definition>, new: &Definition) -> Vec<Definition> {
     let mut definitions: Vec<_> = read_previous(directory).into_iter().chain(before).collect();
     definitions.dedup();
@@ -65,16 +65,15 @@ fn old_definitions(directory: &Path, before: Option<Definition>, new: &Definitio
     definitions
 }
 
-/// Returns the names of the stages that the definition defines, and of the others in its flow that aren't
-/// built in. If a new definition lacks one of these names, the change removes that stage's consumer.
+/// Returns the names of the definition's stages, without the built-in ones, whose consumers a change never
+/// removes.
 fn stage_names(definition: &Definition) -> BTreeSet<String> {
-    // A local pipeline may define a stage of its own with the name `replicate`, which counts like any other.
+    // Keep all defined stages, because a local pipeline may define its own stage named `replicate`.
     let defined = definition.stages.keys().cloned();
     // Take the names from the flow as well, because custom stages appear only there.
     let flow = definition.flow.as_deref();
     let graph = flow.and_then(|flow| disruptor_topology::parse(flow).ok()).unwrap_or_default();
     let in_flow = graph.stages().map(|stage| graph.name(stage).to_owned());
-    // The built-in stages keep their consumers.
     let not_built_in = in_flow.filter(|name| name != JOURNAL && name != REPLICATE);
     defined.chain(not_built_in).collect()
 }

@@ -118,10 +118,13 @@ impl ChannelPorts {
         lock(&self.inboxes).get(sender).copied().unwrap_or_default()
     }
 
-    /// Advances the sender's inbox to `end`, the position after a message with this input. Returns false, and
-    /// changes nothing, unless that message directly follows the inbox's current position.
+    /// Moves the sender's inbox past a message, if it is the next one. Returns whether it was. `input` is the
+    /// message, and `end` is the position after it.
     pub(crate) fn accept(&self, sender: &str, end: Position, input: &[u8]) -> bool {
-        self.move_inbox(sender, end, |inbox| inbox.after(end.time, input) == end)
+        // A position counts and hashes all earlier messages, and holds the time of the last one.
+        let message_time = end.time;
+        let is_next_message = |inbox: Position| inbox.after(message_time, input) == end;
+        self.move_inbox(sender, end, is_next_message)
     }
 
     /// Moves a sender's inbox to `to`, if `may_move` accepts its current position. Returns true if it has

@@ -77,8 +77,8 @@ impl<S> Sender for To<S> {
     type Service = S;
 }
 
-/// Describes a channel of a declaration: the name of its target, and the input type of the service to which
-/// `T` sends.
+/// Describes a channel by the name and the input type of its receiver. `T` is the channel's declared type,
+/// `To<S>`, and `T::Service` is the receiver `S`.
 #[must_use]
 pub const fn target<T: Sender<Service: Receiver>>(name: &'static str) -> Target {
     Target { name, input: InputType::of::<<T::Service as Receiver>::Declaration> }

@@ -148,20 +148,21 @@ impl<'a> Verifier<'a> {
         }
     }
 
-    /// Compares the leader's hash of a snapshot, if that snapshot ends after `hashes_from`.
+    /// Compares the leader's hash of a snapshot with this replay's.
     fn compare_leaders_snapshot(&mut self, hash: SnapshotHash) -> Finding {
+        // Older hashes can't be compared, for example because they cover other stages.
         if hash.next <= self.compared.hashes_from {
             return Finding::Nothing;
         }
-        // The leader's hash proves that the states could be saved here. So it is a failure if this build
-        // couldn't save them.
-        if let Some((_, failure)) = self.unsaved.take_if(|(next, _)| *next == hash.next) {
+        // The hash proves that the leader has saved this snapshot, so this build must be able to save it too.
+        let failed_save = self.unsaved.take_if(|(snapshot_end, _)| *snapshot_end == hash.next);
+        if let Some((_, failure)) = failed_save {
             return Finding::UnsavedSnapshot(failure);
         }
         Finding::of(self.snapshot_hashes.verify(hash))
     }
 
-    /// Returns the counts so far.
+    /// Returns the counts so far. The callers decide on `difference` and `starts` later.
     fn report(&self) -> Verification {
         Verification {
             first: self.first,
@@ -248,12 +249,14 @@ fn recorded_outputs_of(stream: &Path, sequence: Sequence) -> Option<Vec<Vec<u8>>
 /// Compares the outputs of these entries with the output stream, as a recovery does. Returns the first
 /// divergence, or `None` if there is none or nothing can be compared.
 fn differing_outputs(entries: &BTreeMap<Sequence, Unverified>, stream: &Path) -> Option<Failure> {
-    if !entries.values().any(Unverified::is_call_or_has_outputs) {
+    let is_worth_comparing = entries.values().any(Unverified::is_call_or_has_outputs);
+    if !is_worth_comparing {
         return None;
     }
     let (first, _) = entries.first_key_value()?;
     let (last, _) = entries.last_key_value()?;
     let recorded = recorded_outputs(stream, *first..*last + 1)?;
+    // Stop at the last entry with recorded outputs, because those of later entries may not be stored yet.
     let (&last_recorded, _) = recorded.last_key_value()?;
     for (&sequence, entry) in entries.range(..=last_recorded) {
         let replayed = entry.results.payloads();

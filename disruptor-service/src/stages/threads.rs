@@ -81,8 +81,11 @@ where
     W: Wait,
     Producer<(MemoryOf<D::Event, N, COUNT>, S::Gates, W, S::First)>: Send + 'static,
 {
-    let unpinned = layout.unpinned.iter().copied().map(workers_of::<D>).sum();
-    let Placed { host, host_sender, cores } = assign_threads(&wiring.placement, layout, unpinned, D::NAME);
+    // Each worker of a stage has its own thread.
+    let unpinned_threads = layout.unpinned.iter().copied().map(workers_of::<D>).sum();
+    // `host` is the feeder's thread, if that runs any stage.
+    let Placed { host, host_sender, cores } =
+        assign_threads(&wiring.placement, layout, unpinned_threads, D::NAME);
     let pipeline = if cores.is_empty() { pipeline } else { pipeline.cores(cores) };
     let launched = Launched::new(pipeline.spawn_hosted(host))?;
     Ok(Launched { host: host_sender, replicate: layout.replicate, ..launched })
@@ -101,7 +104,7 @@ struct Placed {
 fn assign_threads(placement: &Placement, layout: Layout, unpinned: usize, name: &str) -> Placed {
     let taken_over = threads_taken_over(placement, layout, unpinned);
     let cores = cores_of_other_threads(placement, layout, unpinned - taken_over.len());
-    // The feeder also moves the stage `replicate`, if that has a progress word.
+    // The feeder advances the progress word of `replicate`, if any, and those of the threads it takes over.
     let feeder_words: Vec<_> = layout.replicate.iter().chain(taken_over).copied().collect();
     if feeder_words.is_empty() {
         return Placed { host: None, host_sender: None, cores };
@@ -111,8 +114,8 @@ fn assign_threads(placement: &Placement, layout: Layout, unpinned: usize, name: 
     Placed { host: Some(host), host_sender: Some(sender), cores }
 }
 
-/// Returns the progress words of the threads whose work the feeder takes over. It takes none if each of the
-/// `unpinned` threads can have a core, and otherwise all that it can.
+/// Returns the threads whose work the feeder takes over, each named by its progress word. With a core for
+/// each of the `unpinned` threads, it takes none. Otherwise it takes all that it can run, the `fusable` ones.
 fn threads_taken_over(placement: &Placement, layout: Layout, unpinned: usize) -> &'static [usize] {
     let machine_cores = thread::available_parallelism().map_or(1, usize::from);
     if placement.has_cores_for(unpinned, machine_cores) { &[] } else { layout.fusable }

@@ -35,8 +35,9 @@ impl Leading<'_> {
     /// Pauses, and then begins a new epoch with the same voters.
     async fn resume_in_new_epoch(&mut self) {
         tracing::debug!(pipeline = self.node.name, log = self.checkpoint.log, "resending after this record");
-        // While the NATS servers are electing the log's leader, they reject every request immediately.
+        // Without a pause, the retries would spin while NATS holds an election and rejects every request.
         tokio::time::sleep(self.backoff.next_delay()).await;
+        // The interruption must not count against the voters.
         self.voters.restart_timeouts(Instant::now());
         self.next_voters = None;
         self.begin_epoch().await;
@@ -70,6 +71,7 @@ impl Leading<'_> {
     /// Whether the log's next record shows that another node has taken over, or that this node has stepped
     /// down.
     fn ends_leadership(&self, record: &Record, stamp: &Stamp) -> bool {
+        // This node begins new epochs too. It recognises their first records by its own term in the stamp.
         let begins_own_epoch = stamp.term().is_some_and(|it| it.id == self.term.id);
         let is_from_later_epoch = stamp.epoch.is_some_and(|epoch| epoch > self.checkpoint.epoch());
         if is_from_later_epoch && !begins_own_epoch {
@@ -77,13 +79,14 @@ impl Leading<'_> {
         }
         match record {
             Record::Leader(_) => !begins_own_epoch,
+            // This node has stepped down, unless the record is invalid.
             Record::Handover { .. } => self.checkpoint.counts(record, stamp),
             _ => false,
         }
     }
 
-    /// Moves the checkpoint past the log's next record. A valid record has arrived, and so is no longer in
-    /// flight. Fails if it doesn't continue the records that this node has read.
+    /// Moves the checkpoint past the log's next record. Fails if the record is valid, but doesn't continue
+    /// the records that this node has read.
     fn pass_reread_record(&mut self, record: &Record, stamp: &Stamp) -> Result<(), Error> {
         let is_valid = self.checkpoint.counts(record, stamp);
         if !is_valid {
@@ -94,7 +97,9 @@ impl Leading<'_> {
             return Err(Error::Log);
         }
         self.advance_past(record, stamp);
-        self.flights.retain(|flight| flight.number != self.checkpoint.log);
+        // The record has reached the log, so it is no longer in flight.
+        let record_number = self.checkpoint.log;
+        self.flights.retain(|flight| flight.number != record_number);
         Ok(())
     }
 
@@ -102,6 +107,7 @@ impl Leading<'_> {
     /// the backlog, and their events will be read again.
     fn prepare_resending(&mut self) {
         let size = self.record_size();
+        // Put the newest update back first, so that the backlog keeps their order.
         for flight in self.flights.drain(..).rev() {
             if let Some(update) = flight.content.into_update() {
                 self.backlog.put_back(update, size);
@@ -109,6 +115,7 @@ impl Leading<'_> {
         }
         self.bytes = 0;
         self.is_lost = false;
+        // The source goes back to the checkpoint, so the stream is no longer read to its end.
         self.has_all = false;
         self.sent = self.checkpoint.mark();
         self.event_parts.clear();
@@ -125,15 +132,16 @@ impl Leading<'_> {
         self.send(message, Content::Epoch(record), Some(&term)).await;
     }
 
-    /// Handles the result of a probe, with which an idle leader checks the log. `Ok(false)` means that the
-    /// log has lost records, so the leader must read it back. `Ok(true)` counts as contact with JetStream,
-    /// unless a record is in flight or lost.
+    /// Handles the result of a probe, with which an idle leader checks that the log is intact.
     pub(super) fn take_probe(&mut self, is_intact: Result<bool, Error>) {
         self.probe = None;
         match is_intact {
+            // The log has lost records, so the leader must read it back.
             Ok(false) => self.is_lost = true,
+            // The response counts as contact with JetStream only while no record is in flight or lost.
             Ok(true) if self.flights.is_empty() && !self.is_lost => {
                 if self.is_isolated() {
+                    // This ends an outage, which must not count against the voters.
                     self.voters.restart_timeouts(Instant::now());
                 }
                 self.contact = Instant::now();
@@ -145,11 +153,13 @@ impl Leading<'_> {
     }
 }
 
-/// Waits for the response to a probe, or forever if there is no probe. Returns whether the log still reaches
-/// the record that was its last when the probe began.
+/// Waits for the response to a probe, or forever if there is no probe. Returns whether the log is intact.
 pub(super) async fn probed(probe: &mut Option<Probe<'_>>) -> Result<bool, Error> {
     match probe {
-        Some(Probe { last, known }) => Ok(last.await? >= *known),
+        Some(Probe { last: request, known: last_known_record }) => {
+            let last_record = request.await?;
+            Ok(last_record >= *last_known_record)
+        }
         None => std::future::pending().await,
     }
 }

@@ -106,12 +106,13 @@ impl NatsCheckpoint {
         self.term.as_ref().map_or(Ballot { generation: 0, epoch: self.epoch() }, |term| term.ballot)
     }
 
-    /// Returns the ballot by which elections rank this replica's [`History`](term::History). It belongs to
-    /// the latest established term that this replica has caught up with. With `quorum` consistency, a term is
-    /// established once a majority has accepted it.
+    /// Returns the ballot by which elections rank this replica's [`History`](term::History).
+    ///
+    /// A term's ballot counts only once this replica has caught up with the term, and the term is
+    /// established. With `quorum` consistency, that means that a majority has accepted it.
     pub(crate) fn rank(&self) -> Ballot {
         match self.term {
-            // The replica may not have caught up with its last term yet, so this may be an earlier one.
+            // If the last term doesn't count yet, this is the ballot of an earlier term.
             Some(_) => self.rank,
             // Leaders of earlier versions send no terms, so only the last leader's epoch counts.
             None => self.ballot(),
@@ -122,11 +123,12 @@ impl NatsCheckpoint {
     /// never had a leader on NATS.
     pub(crate) fn nats_rank(&self) -> Option<NatsRank> {
         let leader = self.leader.as_ref()?;
-        let Ballot { generation, epoch } = self.rank();
+        let rank = self.rank();
         Some(NatsRank {
-            ballot: (generation, epoch),
+            ballot: (rank.generation, rank.epoch),
             // Only the journal knows the end, which `ending_at` fills in later.
             end: 0,
+            // Having led the last term counts only if the rank comes from that term.
             was_leader: self.is_leader() && self.is_ranked(),
             record: self.record(),
             epoch: leader.epoch,
@@ -139,13 +141,13 @@ impl NatsCheckpoint {
         self.rank() == self.ballot()
     }
 
-    /// Returns the number of the last log record that counts for this replica in elections. Notes and changes
-    /// of the voters add no events, so only this number shows which replica has them.
+    /// Returns the number of the last log record that counts for this replica in elections. Comparing events
+    /// isn't enough, because some records add none, such as notes and changes of the voters.
     pub(crate) fn record(&self) -> u64 {
         if self.is_ranked() {
             self.log
         } else {
-            // Until the last term counts for its rank, the replica keeps its last record of the earlier term.
+            // The rank still comes from an earlier term, so take the last record of that term.
             self.ranked_log
         }
     }
@@ -154,6 +156,7 @@ impl NatsCheckpoint {
     pub(crate) fn is_leader(&self) -> bool {
         match &self.term {
             Some(term) => term.id == self.won,
+            // Leaders of earlier versions send no terms. `instance` identifies a replica's directory.
             None => self.leader.as_ref().is_some_and(|leader| leader.instance == self.instance),
         }
     }

@@ -85,12 +85,11 @@ pub(super) async fn change<T: Send + 'static>(
     change: impl FnOnce(&Hosted) -> Result<T, ApiError> + Send + 'static,
 ) -> Result<T, ApiError> {
     let permit = Arc::clone(&hosted.group_threads).acquire_owned().await;
-    // The groups of a service's outputs need an extra step: they are replicated as notes of the service's
-    // log.
     let service_log = find_service_log(app, &hosted)?;
     let run = move || {
         let _permit = permit;
         let result = change(&hosted)?;
+        // Only the groups of a service's outputs need this step. They are replicated through its log.
         if let Some(log) = service_log
             && log.pipeline.spec().is_replicated()
         {
@@ -123,6 +122,7 @@ fn resolve(stream: &Stream, start: GroupStart) -> Result<Start, ApiError> {
         GroupStart::New => Start::Live,
         GroupStart::At(sequence) => Start::At(sequence),
         GroupStart::Since(time) => Start::At(stream.sequence_at(time)?),
+        // This is `GroupStart::First`. The enum is non-exhaustive, so the match needs a wildcard.
         _ => Start::First,
     })
 }
@@ -175,6 +175,7 @@ pub(super) async fn put_group(
     let start = settings.start.unwrap_or_default();
     let options = options_of(settings);
     let admin_check = access.require(crate::Role::Admin);
+    // A service's outputs are synced with a delay. Sync them now, so that `start` takes them into account.
     hosted.flush().await;
     let put = move |hosted: &Hosted| {
         create_or_update(hosted.pipeline.stream(), &names.group, &options, start, admin_check)
@@ -286,6 +287,7 @@ pub(super) async fn rewind_group(
 ) -> Result<Response, ApiError> {
     let hosted = find_writable(&app, &names.pipeline)?;
     let Rewind { start, .. } = parse(&body, r#"JSON such as {"start": "first"}"#)?;
+    // A service's outputs are synced with a delay. Sync them now, so that `start` takes them into account.
     hosted.flush().await;
     let rewind = move |hosted: &Hosted| {
         let stream = hosted.pipeline.stream();

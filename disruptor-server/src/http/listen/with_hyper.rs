@@ -66,6 +66,7 @@ where
     let route = |mut request: Request<Body>, caller: Caller, access: Access| {
         request.extensions_mut().insert(access);
         request.extensions_mut().insert(caller);
+        // The router can't fail, so unwrap its result.
         routes.call(request).map(|Ok::<_, Infallible>(response)| response)
     };
     let respond = |request| answer(app, client, request, Instant::now(), route);
@@ -93,8 +94,8 @@ where
         served.as_mut().graceful_shutdown();
         // Relaxed: only this connection's task uses the flag.
         if state.is_get.load(Ordering::Relaxed) {
-            // A reader that doesn't drain its response would delay the shutdown. The reader can resume from
-            // its last sequence later.
+            // A GET may be a reader of events, which could hold up the shutdown by not reading its response.
+            // Cutting it off is safe, because it can resume from its last sequence.
             let _ = tokio::time::timeout(DRAIN_TIMEOUT, served).await;
         } else {
             let _ = served.await;
@@ -163,7 +164,7 @@ impl<'a, R: AsyncRead + Unpin> State<'a, R> {
         self.connection.begin_request();
         self.input.expect_head(false);
         let is_small = request.body().size_hint().exact().is_some_and(|bytes| bytes <= MAX_SKIPPED_BYTES);
-        // Reading would ask a waiting client to send its body.
+        // Skipping a body means reading it. With `Expect`, that would ask the client for an unwanted body.
         let may_skip = is_small && !request.headers().contains_key(EXPECT);
         let mut request = request.map(|body| self.unread.watch(body, may_skip));
         request.extensions_mut().insert(self.connection.clone());
@@ -174,7 +175,7 @@ impl<'a, R: AsyncRead + Unpin> State<'a, R> {
     fn begin_response(&self, response: &mut Response) {
         let is_streamed = response.body().size_hint().exact().is_none();
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
-            // All further input belongs to the WebSocket.
+            // All further input belongs to the WebSocket. It is neither a head nor an unread body.
             self.input.expect_head(false);
             self.unread.set(false);
         } else if is_streamed {

@@ -55,9 +55,10 @@ pub(super) struct Place<'a> {
 }
 
 impl RequestKey {
-    /// Returns `None` if the request has no idempotency key. `Idempotency-Part` marks a request as one of
-    /// several that share a key. The key then has the form `KEY-NUMBER`, with the number of the part, and the
-    /// header says whether more parts follow.
+    /// Reads the request's idempotency key, if it has one.
+    ///
+    /// Several requests can share a key, as its parts. Each sends the key as `KEY-NUMBER`, and says in
+    /// `Idempotency-Part` whether more parts follow.
     fn parse(headers: &HeaderMap) -> Result<Option<Self>, ApiError> {
         let key = idempotency_key(headers)?;
         let Some(part) = headers.get(IDEMPOTENCY_PART) else {
@@ -99,13 +100,14 @@ impl RequestKey {
     }
 }
 
-/// Adapts a request's key to a chunk that follows `before` earlier events of the request. `next` is what
-/// follows the chunk, or `None` at the end of the request, for which the key already says that.
+/// Returns the key for one chunk of a request. `before` is the number of earlier events, and `next` says
+/// what follows the chunk.
 #[inline]
 fn key_for_chunk(key: IdempotencyKey<'_>, before: u64, next: Option<Next>) -> IdempotencyKey<'_> {
     let key = key.after(before as u32);
     match next {
         Some(next) => key.followed_by(next),
+        // The chunk ends the request, and the key already says what follows the request.
         None => key,
     }
 }
@@ -354,8 +356,8 @@ impl Envelope {
         self.expectation.as_ref().is_some_and(Expectation::is_strict)
     }
 
-    /// Whether the request's condition names an event as `SEQUENCE@TIME` whose sequence this server hasn't
-    /// committed.
+    /// Whether the request's condition names an event that this server hasn't committed. Only names of the
+    /// form `SEQUENCE@TIME` count.
     pub(super) fn expects_later_event(&self, hosted: &Hosted) -> bool {
         self.expectation.as_ref().is_some_and(|expectation| expectation.is_strictly_ahead_of(hosted))
     }

@@ -131,8 +131,10 @@ struct Date {
 }
 
 impl Date {
+    /// Returns the current date, from a cache. `now` only decides whether the cached text has expired.
     fn at(&mut self, now: Instant) -> &str {
-        if self.until.is_none_or(|until| until <= now) {
+        let has_expired = self.until.is_none_or(|until| until <= now);
+        if has_expired {
             self.text = httpdate::fmt_http_date(SystemTime::now());
             self.until = Some(now + Duration::from_secs(1));
         }

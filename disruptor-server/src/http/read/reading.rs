@@ -213,10 +213,11 @@ impl Reading {
         self.step(max_bytes, Some(permit))
     }
 
-    /// Whether the next step polls a consumer that may block, and so needs a permit. Sending the buffered
-    /// rest of an event doesn't poll.
+    /// Whether the next step may block in the consumer, and so needs a permit from `filtering`.
     fn must_filter(&self) -> bool {
-        self.consumer.may_block() && self.partial.as_ref().is_none_or(|partial| partial.rest.is_empty())
+        // The buffered rest of an event is sent without the consumer.
+        let has_buffered_rest = self.partial.as_ref().is_some_and(|partial| !partial.rest.is_empty());
+        self.consumer.may_block() && !has_buffered_rest
     }
 
     /// Waits for a permit to run filters, because each reader that filters blocks a thread. Returns `None`
@@ -279,7 +280,7 @@ impl Reading {
         }
     }
 
-    /// Returns a heartbeat if nothing was sent since the last tick, unless an event is only partly sent.
+    /// Returns a heartbeat if nothing was sent since the last tick.
     fn handle_tick(&mut self) -> Option<Step> {
         if self.has_sent_since_tick {
             self.has_sent_since_tick = false;
@@ -287,6 +288,7 @@ impl Reading {
         }
         // The heartbeat counts as sent data, so an idle reader gets one at every second tick.
         self.has_sent_since_tick = true;
+        // A heartbeat must not come between the chunks of one event.
         if self.is_within_event() { None } else { Some(Step::Heartbeat) }
     }
 
@@ -317,8 +319,10 @@ impl Reading {
             return self.end.take().map(Step::End);
         }
         self.outlet.spend(bytes.len());
+        // The buffer of a partly sent event stays allocated as a whole, so its sent bytes count too.
         let partial_bytes = self.partial.as_ref().map_or(0, |it| it.sent_bytes + it.rest.len());
-        if !self.outlet.keep(self.consumer.held_bytes() + partial_bytes) {
+        let may_keep_buffers = self.outlet.keep(self.consumer.held_bytes() + partial_bytes);
+        if !may_keep_buffers {
             self.release();
         }
         self.has_sent_since_tick = true;
@@ -337,10 +341,11 @@ impl Reading {
     /// `max_bytes`, its last event is split.
     fn begin_events(&mut self, max_bytes: usize) -> Bytes {
         let mut buffer = BytesMut::with_capacity(self.capacity);
-        // Each WebSocket message carries exactly one event, so stop after the first event.
-        let enough = if self.writer.frame() == Frame::Nothing { 1 } else { max_bytes };
-        let last = self.fill(&mut buffer, enough);
-        // The next chunk is probably about as large as this one.
+        let is_websocket = self.writer.frame() == Frame::Nothing;
+        // A WebSocket message carries exactly one event. Asking for one byte gives one whole event.
+        let wanted_bytes = if is_websocket { 1 } else { max_bytes };
+        let last = self.fill(&mut buffer, wanted_bytes);
+        // Expect the next chunk to be as large as this one, plus a small margin.
         self.capacity = if buffer.is_empty() { 0 } else { buffer.len().min(max_bytes) + SLACK_BYTES / 4 };
         let is_too_large = buffer.len() > max_bytes + SLACK_BYTES;
         match last {
@@ -359,10 +364,10 @@ impl Reading {
         chunk
     }
 
-    /// Returns the next chunk of a partly sent event, which is serialized again if its buffer was freed. The
-    /// chunk is empty if the event's filters were interrupted, or if the event is gone, which ends reading.
+    /// Returns the next chunk of a partly sent event. The chunk is empty if `serialize_rest` fails.
     fn continue_event(&mut self, mut partial: Partial, max_bytes: usize) -> Bytes {
-        if partial.rest.is_empty() {
+        let is_buffer_freed = partial.rest.is_empty();
+        if is_buffer_freed {
             let Some(rest) = self.serialize_rest(&partial) else {
                 self.partial = Some(partial);
                 return Bytes::new();
@@ -382,17 +387,18 @@ impl Reading {
     /// that isn't possible, for now or for good.
     fn serialize_rest(&mut self, partial: &Partial) -> Option<Bytes> {
         let mut buffer = BytesMut::new();
-        // Asking for one byte gives one whole event. After `release`, the consumer repeats the partial one.
+        // `release` has made the consumer repeat the event. Asking for one byte gives the whole event.
         let written = self.fill(&mut buffer, 1);
         if self.consumer.is_busy() {
             // The event's filters were interrupted, so a later step tries again.
             return None;
         }
         let is_same_event = written.is_some_and(|it| it.sequence == partial.sequence && it.offset == 0);
-        if is_same_event && buffer.len() > partial.sent_bytes {
+        let has_unsent_bytes = buffer.len() > partial.sent_bytes;
+        if is_same_event && has_unsent_bytes {
             return Some(buffer.freeze().slice(partial.sent_bytes..));
         }
-        // Retention has removed the event, so reading ends.
+        // The consumer hasn't repeated the event, for example because retention has removed it.
         self.end = Some(End::Closed);
         None
     }

@@ -138,17 +138,19 @@ impl Open {
         // Let the stages that are already running finish.
         let mut state =
             self.wait(stopper, |state| state.has_markers() && claimed_at.elapsed() < ISOLATION_TIMEOUT);
+        // The turn is already claimed, but its time starts to run only now.
         state.turn = Some(Turn { suspect: place.id, began: Instant::now() });
         let slot = self.set_marker(&mut state, place);
         Marker { open: self, place, slot, is_suspect: true }
     }
 
-    /// Waits until no other stage has the turn to run alone, and claims it, which holds back new markers.
-    /// Returns the time of the claim.
+    /// Waits for the turn to run alone, and claims it for `suspect`. Other stages then wait before they set a
+    /// marker. Returns the time of the claim.
     fn claim_turn(&self, suspect: StageId, stopper: &Stopper) -> Instant {
         let mut state = self.wait(stopper, State::is_turn_taken);
         let now = Instant::now();
-        // Postdate the start, so that the turn can't expire while the caller waits for the running stages.
+        // The caller may now wait up to `ISOLATION_TIMEOUT` for the running stages. The turn must not expire
+        // meanwhile, so its start is put after that wait.
         state.turn = Some(Turn { suspect, began: now + ISOLATION_TIMEOUT });
         now
     }
@@ -164,6 +166,7 @@ impl Open {
     pub(super) fn clear_marker(&self, state: &mut State, slot: usize) {
         log::mark(&self.log, slot, None);
         state.slots[slot] = false;
+        // Stages wait for markers only because of a suspect's turn.
         if state.turn.is_some() {
             self.changed.notify_all();
         }

@@ -22,7 +22,7 @@ pub(super) struct Fitness {
 }
 
 impl Fitness {
-    /// Combines what is known about a replica. Of several reasons not to lead, the first below counts.
+    /// Combines what is known about a replica, and picks the most important reason why it shouldn't lead.
     fn combine(
         host: HostState,
         files: Readiness,
@@ -30,16 +30,16 @@ impl Fitness {
         is_leaving_or_catching_up: bool,
     ) -> Self {
         use Readiness::{Barred, NotReady};
-        // A reason that bars the replica from leading takes precedence over one that only makes it not ready.
         if let Some(problem) = host.problem {
             return Self { readiness: Barred(problem.clone()), problem: Some(problem) };
         }
+        // `Barred` wins over `NotReady`. Among the reasons for `NotReady`, the host's comes last.
         let readiness = match (host.readiness, files, &disk_problem) {
             (Barred(reason), _, _) | (_, Barred(reason), _) => Barred(reason),
             (_, _, Some(problem)) => NotReady(problem.clone()),
             (_, NotReady(reason), _) => NotReady(reason),
             _ if is_leaving_or_catching_up => NotReady("its replica is leaving, or catching up".to_owned()),
-            (of_host, _, _) => of_host,
+            (host_readiness, _, _) => host_readiness,
         };
         Self { readiness, problem: disk_problem }
     }

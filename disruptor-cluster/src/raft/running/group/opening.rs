@@ -36,15 +36,17 @@ impl Group {
     /// stop. `repair` is applied to the files as they open, and becomes `Repair::Nothing` once it is done.
     pub(super) async fn open(&mut self, repair: &mut Repair) -> io::Result<Next> {
         let node = Arc::clone(&self.node);
-        let wanted = *repair;
-        // Damage that the last run has found can be repaired only now, while the stream is closed.
+        // `open_files` resets `repair`, but `begin_run` needs it too.
+        let requested_repair = *repair;
+        // Damage that was found in the open stream can be repaired only now, while the stream is closed.
+        // `open_files` deals with damage that keeps the stream from opening.
         if self.case.as_ref().is_some_and(|case| case.opens) {
             self.heal().await;
         }
         let disk = node.storage.identity.disk.subscribe();
         let store = self.open_files(repair).await?;
         self.report_unhealed_damage(&store);
-        let (result, host_has_stream) = match self.begin_run(&node, &store, wanted, disk).await {
+        let (result, host_has_stream) = match self.begin_run(&node, &store, requested_repair, disk).await {
             Ok(run) => (self.run_with_host(run).await, true),
             Err(error) => (Err(error), false),
         };
@@ -52,11 +54,12 @@ impl Group {
         result
     }
 
-    /// Tells the reopened stream about damage that an earlier run has found, and that is still there. A file
-    /// that a crash may have torn doesn't count, because the stream uses its second copy.
+    /// Tells the reopened stream about damage that an earlier run has found, and that is still there.
     fn report_unhealed_damage(&self, store: &Store) {
         let Some(case) = &self.case else { return };
-        if case.opens && !case.damage.may_be_torn {
+        let was_found_in_open_stream = case.opens;
+        // A file that a crash may have torn doesn't count, because the stream uses its second copy.
+        if was_found_in_open_stream && !case.damage.may_be_torn {
             store.stream.report_damage(case.damage.clone());
         }
     }
@@ -75,14 +78,14 @@ impl Group {
         self.node.storage.world.unblock(move || store.close(release)).await;
     }
 
-    /// Opens the files with `repair`, which becomes `Repair::Nothing` unless it must be tried again.
+    /// Opens the files, and applies `repair` to them. Resets `repair`, unless it must be tried again.
     async fn open_files(&mut self, repair: &mut Repair) -> io::Result<Store> {
         let opened = self.open_store(*repair).await;
         let damage = opened.as_ref().err().and_then(damage_behind);
         if damage.is_some() {
             let opens = false;
             self.note_damage(damage, opens);
-            // This opening has failed in any case. The next one shows whether there is more damage.
+            // Heal the damage for the next opening. This one fails even if the healing succeeds.
             self.heal().await;
         }
         // A failed restart isn't tried again, because it would replace the stream a second time. If it is
@@ -114,14 +117,15 @@ impl Group {
         repair: Repair,
         disk: watch::Receiver<DiskId>,
     ) -> io::Result<Run<'a>> {
-        let has_resolved = match repair {
+        let has_begun_history = match repair {
             Repair::Seed(seed) => self.begin_history(store, seed).await?,
             Repair::Nothing | Repair::Forget(_) | Repair::Restart(_) => false,
         };
         let (orders, received) = mpsc::unbounded_channel();
         let replica = Arc::new(self.start_raft(store, orders).await?);
         let mut run = Run::new(node, store, replica, received, disk);
-        run.has_resolved = has_resolved;
+        // If an operator has asked to resolve the stream, the new history does that.
+        run.has_resolved = has_begun_history;
         self.start_tasks(&mut run);
         Ok(run)
     }
@@ -154,10 +158,9 @@ impl Group {
         });
     }
 
-    /// Makes the replica the only voter of a new history. Returns false, and only logs a line, if the seed's
-    /// deadline has passed. The other replicas may have acknowledged events since, which the new history
-    /// would replace.
+    /// Makes the replica the only voter of a new history. Returns false if it is too late for that.
     async fn begin_history(&mut self, store: &Store, seed: Seed) -> io::Result<bool> {
+        // After the deadline, the other replicas may have acknowledged events that a new history would drop.
         if seed.deadline.is_some_and(|deadline| Instant::now() >= deadline) {
             let line = "this server doesn't continue alone, because its replica has opened too late";
             self.lines.push(line.to_owned());
@@ -173,9 +176,10 @@ impl Group {
         let machine = store.machine.clone();
         let log = machine.log.clone();
         let watchers = Watchers::default();
-        let from_network = orders.clone();
-        // Without a receiver, the run is over anyway.
-        let on_superseded = move || _ = from_network.send(SUPERSEDED);
+        let network_orders = orders.clone();
+        // If another history has replaced this replica's, order it to reopen. Sending fails only if the run
+        // is over anyway.
+        let on_superseded = move || _ = network_orders.send(SUPERSEDED);
         let network = Network::new(
             Arc::clone(endpoint),
             self.key.clone(),
