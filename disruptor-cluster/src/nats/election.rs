@@ -41,8 +41,9 @@ impl Standing {
     }
 
     fn decode(bytes: &[u8]) -> Option<Self> {
-        let (standing, rest) = rpc::decode_both(bytes)?;
-        let (instance, record, divergence) = rest.unwrap_or_default();
+        let (standing, newer_fields) = rpc::decode_both(bytes)?;
+        // An earlier version doesn't send these fields.
+        let (instance, record, divergence) = newer_fields.unwrap_or_default();
         Some(Self { instance, record, divergence, ..standing })
     }
 
@@ -175,28 +176,31 @@ impl Candidate {
         if self.has_quorum() {
             return majority(self.voters.len());
         }
-        // Without a quorum, the log alone decides, provided that it continues the candidate's history. If it
-        // doesn't, all voters must confirm.
-        if !self.own.is_attached {
+        let log_continues_own_history = self.own.is_attached;
+        if !log_continues_own_history {
+            // Neither a majority nor the log can show that the candidate has everything, so all voters must.
             return self.voters.len();
         }
-        // A candidate that becomes the third voter needs one of the others to establish its term.
-        if self.is_quorum && self.next_voters(responses).len() >= MIN_QUORUM_VOTERS {
+        let becomes_third_voter = self.is_quorum && self.next_voters(responses).len() >= MIN_QUORUM_VOTERS;
+        if becomes_third_voter {
+            // The new term needs a majority of three: the candidate, and one of the others.
             return 1;
         }
+        // The log alone decides.
         0
     }
 
     /// Counts the votes for the candidate. The `missing` voters give none.
     fn count_votes(&self, responses: &[Standing], missing: &[String]) -> usize {
-        let votes = self.voters.names.iter().filter(|voter| !missing.contains(voter));
-        // A replica with a new name may be a stale clone of a voter that is down. Its vote therefore counts
-        // only if the log continues the candidate's history, or no voter is missing.
-        if self.own.is_attached || missing.is_empty() {
-            return votes.count();
+        let supporters = self.voters.names.iter().filter(|voter| !missing.contains(voter));
+        // A renamed replica may be a stale clone of a voter that is down, so it doesn't always count.
+        let log_continues_own_history = self.own.is_attached;
+        let counts_renamed_replicas = log_continues_own_history || missing.is_empty();
+        if counts_renamed_replicas {
+            return supporters.count();
         }
         let is_renamed = |voter: &str| self.holder(voter, responses).is_some_and(|it| it.node != voter);
-        votes.filter(|voter| !is_renamed(voter.as_str())).count()
+        supporters.filter(|voter| !is_renamed(voter.as_str())).count()
     }
 
     /// Returns `Greater` if the other replica is ahead of the candidate. Their histories decide, and then
@@ -232,12 +236,14 @@ impl Candidate {
         if is_ahead {
             return false;
         }
-        // Every voter has caught up with a term once, so one without a term has lost its events since.
-        if self.has_quorum() && voter.history.ballot == Ballot::default() {
+        // Every voter has caught up with a term once. So a voter without a term has since lost its
+        // events, and no longer knows what it has acknowledged.
+        let has_no_term = voter.history.ballot == Ballot::default();
+        if self.has_quorum() && has_no_term {
             return false;
         }
-        // A candidate in the middle of a snapshot has events without the notes between them. So a later
-        // record of the same term may be a note that the candidate lacks.
+        // In the middle of a snapshot, the candidate has events, but not the notes between them. So a voter
+        // with fewer events may still have a note that the candidate lacks, in a later record.
         let is_same_term = voter.history.ballot == self.own.history.ballot;
         let has_later_notes = self.needs_snapshot && is_same_term && voter.record > self.own.record;
         !has_later_notes
@@ -271,9 +277,10 @@ impl Candidate {
         if !had_majority {
             return false;
         }
-        // A voter whose disk was restored from a backup no longer has records that it has confirmed. So it
-        // takes all voters, and not only a majority, to show that the records are unacknowledged.
-        !self.missing(responses).is_empty()
+        // The records are unacknowledged if all voters support the candidate. A majority isn't enough,
+        // because a voter may have confirmed the records, and then been restored from a backup.
+        let is_supported_by_all = self.missing(responses).is_empty();
+        !is_supported_by_all
     }
 
     /// Returns the voters of the new term, under their current names.
@@ -282,6 +289,7 @@ impl Candidate {
             // No quorum is required, so the election may drop voters, and add the candidate.
             return self.attached_voters(responses).with(&self.own.node, self.own.instance);
         }
+        // The voters stay the same. Each one that has responded gets the name that its node has now.
         let next = self.voters.renamed(|voter| Some(&self.holder(voter, responses)?.node));
         assert!(next.len() == self.voters.len(), "an election must not change the majority");
         next

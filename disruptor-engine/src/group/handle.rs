@@ -124,8 +124,9 @@ impl Pull {
         if declined.has_stopped || self.taken.len() >= self.max {
             return false;
         }
-        // Go on if the pull is still empty, or to replace the declined events.
-        self.taken.is_empty() || !declined.returned.is_empty() || !declined.failed.is_empty()
+        let has_events_to_replace = !declined.returned.is_empty() || !declined.failed.is_empty();
+        // A round reads only a limited number of events, so the next one may find some for an empty pull.
+        self.taken.is_empty() || has_events_to_replace
     }
 }
 
@@ -198,7 +199,8 @@ impl Group {
         choose: &mut dyn FnMut(&Event<'_>, u32) -> PullChoice,
     ) -> Result<Pulled, GroupError> {
         let mut pulled = self.lease_chosen(max, choose)?;
-        // A range lease names its events, so it proves their delivery even if the state isn't saved.
+        // The delivery must still be known after a crash. A range lease names its events, so the worker's
+        // lease is proof enough, and the state needn't be saved.
         if let Some(range_lease) = self.0.lease_range(pulled.lease, &pulled.offers) {
             pulled.lease = range_lease;
             return Ok(pulled);
@@ -206,7 +208,7 @@ impl Group {
         if pulled.is_empty() {
             return Ok(pulled);
         }
-        // Otherwise only the saved state shows what was delivered, and which worker has a key.
+        // With any other lease, only the state shows what was delivered and who has a key. So save it first.
         if let Err(error) = self.0.commit() {
             self.undo(&pulled);
             return Err(error);
@@ -235,6 +237,7 @@ impl Group {
                 break;
             }
         }
+        // The first round has set the lease, or its error was returned above.
         Ok(Pulled { lease: pull.lease.unwrap_or(0), offers: pull.taken })
     }
 
@@ -252,6 +255,7 @@ impl Group {
         });
         // Events may have been leased before an error, so they are dealt with before the error is returned.
         let declined = choose_among(offers, choose, &mut pull.taken);
+        // A pull without a lease has no events to take back, so the 0 is never used.
         self.0.take_back(pull.lease.unwrap_or(0), &declined.returned);
         let dead_lettered = self.0.fail(pull.lease, &declined.failed);
         offered.and(dead_lettered)?;
@@ -289,7 +293,7 @@ impl Group {
         self.0.change_durably(|state| state.report(sequences, lease, Report::Ack))
     }
 
-    /// Gives the worker more time for these events: `ack_wait` from now on, or else the group's `ack_wait`.
+    /// Gives the worker until `ack_wait` from now for these events. `None` stands for the group's `ack_wait`.
     ///
     /// Returns the sequences that were ignored, for example because the worker's time had already run out.
     ///
@@ -351,11 +355,12 @@ impl Group {
         delay: Option<Duration>,
         reason: &str,
     ) -> Result<Vec<Sequence>, GroupError> {
-        let delay = delay.map(|it| it.as_nanos().div_ceil(1_000_000) as u64);
+        // The delay and `now` are rounded up to milliseconds, so that no event is delivered again too early.
+        let delay_millis = delay.map(|it| it.as_nanos().div_ceil(1_000_000) as u64);
         let reason = cut_reason(reason);
         self.0.change_durably(|state| {
             let now = state.after(Duration::ZERO);
-            state.report(sequences, lease, Report::Nack { now, delay, reason })
+            state.report(sequences, lease, Report::Nack { now, delay: delay_millis, reason })
         })
     }
 
@@ -397,6 +402,7 @@ impl Group {
     /// # Errors
     /// Fails like [`ack`](Self::ack), and if the stream doesn't have that event.
     pub fn rewind(&self, start: Start) -> Result<(), GroupError> {
+        // Retention must not remove the event at `start` before the stored position protects it.
         let _pause = self.0.core.pause_retention();
         let to = resolve(&self.0.core, start)?;
         self.0.change(|state| {

@@ -45,8 +45,8 @@ fn cut_consumer(consumers: &Consumers, named: &Named, remaining: Range<Sequence>
     if history::is_ahead(consumers, named, remaining.end) {
         return history::roll_back(consumers, named, remaining);
     }
-    // Leave any other group as it is, because the leader's changes apply only to the leader's exact state.
-    // The leader itself limits the group's earlier leases to the remaining events.
+    // A group that isn't ahead must stay an exact copy of the leader's, or the changes that the leader sends
+    // wouldn't fit it. So it is left to the leader to limit the group's leases to the remaining events.
     Ok(())
 }
 

@@ -74,6 +74,7 @@ impl InFlight {
         // Relaxed: as in `add`.
         self.is_tracking.store(true, Ordering::Relaxed);
         let next = next_sequence();
+        // Another thread may have begun the tracking meanwhile. Its sequence then stays.
         *self.records().tracked_from.get_or_insert(next)
     }
 
@@ -108,8 +109,10 @@ impl Records {
         }
     }
 
-    /// Whether an event with this key may have a sequence of at least `from`. The events of earlier epochs
-    /// are either lost, or below the first sequence of the current queue.
+    /// Whether an event with this key may have a sequence of at least `from`.
+    ///
+    /// An epoch ends when the journal fails. Events from before `epoch` don't count: they are either lost, or
+    /// below the first sequence of the current queue.
     pub(super) fn has_key(&self, key: &str, epoch: usize, from: Sequence) -> bool {
         let hash = hash(key.as_bytes());
         self.published.iter().any(|it| it.hash == hash && it.epoch >= epoch && it.end > from)

@@ -50,12 +50,12 @@ struct State {
 }
 
 impl State {
-    /// Makes a pipeline from the configuration wait, unless a thread is opening it now.
+    /// Adds a pipeline from the configuration to the waiting ones, unless a thread is opening it now.
     fn add_configured(&mut self, definition: &Definition) {
         if self.claimed.contains(&definition.name) {
             return;
         }
-        // The pipeline may be waiting already. If it has a definition too, it keeps that one.
+        // If the pipeline is already waiting with a definition, that definition stays.
         let configured = self.waiting.entry(definition.name.clone()).or_default();
         if configured.is_none() {
             *configured = Some(Box::new(definition.clone()));
@@ -105,7 +105,10 @@ impl Unopened {
         let mut state = lock(&self.state);
         let result = change(&mut state);
         let is_empty = state.waiting.is_empty() && state.claimed.is_empty();
-        self.is_empty.send_if_modified(|was_empty| std::mem::replace(was_empty, is_empty) != is_empty);
+        self.is_empty.send_if_modified(|published| {
+            let was_empty = std::mem::replace(published, is_empty);
+            was_empty != is_empty
+        });
         self.changed.notify_all();
         result
     }
@@ -163,13 +166,13 @@ impl Pipelines {
         let _ = self.unopened.is_empty.subscribe().wait_for(|is_empty| *is_empty).await;
     }
 
-    /// Leaves only the local pipelines waiting, because the cluster opens the replicas itself. Each replica
-    /// is recorded as a failure until then, so that the cluster knows about it when it starts.
+    /// Removes all but the local pipelines from the waiting ones, because the cluster opens replicas itself.
     pub(crate) fn find_replicas(&self) {
         self.unopened.change(|state| {
             state.waiting.retain(|name, _| match Occupant::of(&self.directory.join(name)) {
                 Occupant::Local => true,
                 Occupant::Replica => {
+                    // The cluster learns of the replica from this failure when it starts.
                     self.fail(name, vec![needs_cluster()]);
                     false
                 }
@@ -223,7 +226,8 @@ impl Pipelines {
         true
     }
 
-    /// Opens a pipeline, and then the pipelines to which its stages publish.
+    /// Opens a pipeline, and then the waiting pipelines to which its stages publish, because those stages
+    /// already run.
     fn open_claimed(&self, claim: Claim<'_>) {
         let mut claims = vec![claim];
         while let Some(mut claim) = claims.pop() {
@@ -278,7 +282,7 @@ impl Pipelines {
         if self.failure(name).is_none() {
             return;
         }
-        // The failed attempt may have left files that aren't durable yet.
+        // The failed attempt may have left unsynced files. If they can't be synced, a later call tries again.
         if sync_unfinished(&directory).is_err() {
             return;
         }
@@ -290,11 +294,12 @@ impl Pipelines {
 
     /// Logs and records a failure if the pipeline's directory once had a definition, and has lost it.
     fn notice_lost_definition(&self, name: &str) {
-        // A name with a dot belongs to a copy, or to a pipeline that is being removed.
+        // A name with a dot is no pipeline's: it belongs to a copy, or to a directory that is being removed.
         if let Err(problem) = check_definition_exists(&self.directory.join(name))
             && !name.contains('.')
         {
-            // The configuration may create the pipeline again before the failures are logged.
+            // Log it now. The configuration may create the pipeline again, which would clear the failure
+            // before the server logs its failures.
             log(format_args!("pipeline `{name}`: {}", problem.text));
             self.fail(name, vec![problem]);
         }

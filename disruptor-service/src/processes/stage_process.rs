@@ -190,7 +190,8 @@ impl<D: Declaration> Builder<D> {
         }
     }
 
-    /// Acts on the main process's messages until the run ends.
+    /// Acts on the main process's messages until the run ends. If the run becomes a side run,
+    /// `follow_side_run` takes over.
     fn follow<'scope>(
         &'scope self,
         scope: &'scope thread::Scope<'scope, '_>,
@@ -220,8 +221,7 @@ impl<D: Declaration> Builder<D> {
         ports: &'scope Arc<Ports>,
     ) -> Result<(), String> {
         let config = &self.config;
-        // Joining a run clones the handlers, which happens on this thread. So the side run gets the new
-        // thread.
+        // This thread joins the other runs, because joining clones the handlers, which stay on this thread.
         let thread = thread::Builder::new().name(format!("{}/side-run", D::NAME));
         match thread.spawn_scoped(scope, move || handle_until_end(config, reader, uplink, ports)) {
             Ok(side_run) => self.join_runs(offer, &|| !side_run.is_finished()),
@@ -253,7 +253,7 @@ fn end_run(stream: &UnixStream, ports: &Ports, join_stages: impl FnOnce(Duration
     ports.is_stopping.set(true);
     drop(stream.shutdown(Shutdown::Both));
     ports.identities.close();
-    // The main process has waited for a side run's stages already, unless it has died.
+    // A side run's stages get less time: the main process has waited for them already, unless it has died.
     let timeout = if ports.side_run.is_aside() { STUCK_HALT_TIMEOUT } else { HALT_TIMEOUT };
     join_stages(timeout);
     ports.contribute(Part::End);
@@ -280,7 +280,7 @@ fn handle_next(config: &Config, reader: impl Read, uplink: &Arc<Uplink>, ports: 
         Ok((Down::Identity(identity), _)) => _ = ports.identities.push(identity),
         Ok((Down::Ask { id, worker, name }, query)) => queue(config, uplink, ports, id, worker, &name, query),
         Ok((Down::Refused { .. } | Down::Saved { .. } | Down::Start(_), _)) | Err(_) => {
-            // A stuck effect must not continue with its batch, because the next run repeats that.
+            // A stuck effect must not continue with its batch, because the next run repeats that batch.
             ports.has_ended.set(true);
             return false;
         }
@@ -298,8 +298,9 @@ fn apply(status: &Status, ports: &Ports) {
     ports.is_live.set(status.is_live);
     ports.has_side_run.set(status.has_side_run);
     if status.is_aside {
-        // Only the main process, which has the collector, reads how far a side run has come.
-        ports.side_run.set_aside(|| 0);
+        // Only the main process reads how far a side run's collector has come, so any number will do here.
+        let processed = || 0;
+        ports.side_run.set_aside(processed);
     }
     if status.is_stopping {
         ports.is_stopping.set(true);

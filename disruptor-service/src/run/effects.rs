@@ -84,15 +84,16 @@ pub(super) fn compare(log: &Stream, ports: &Ports, manifest: &Manifest) {
 /// Repeats [`compare`] if the leader's list of effects has changed, so that an effect on a standby stops
 /// skipping calls once the leader has that effect too.
 ///
-/// It is enough to call this before each batch, because a leader's list reaches a standby before its calls.
+/// Call this before each batch. A standby gets a leader's list before that leader's calls, so the effect
+/// skips none of those calls.
 pub(super) fn follow(log: &Stream, ports: &Ports, manifest: &Manifest, known_version: &mut Option<u64>) {
     let is_any_skipping = ports.effects.iter().any(|port| port.is_unknown_to_leader.get());
     if !is_any_skipping {
         return;
     }
-    let version = Some(log.note_version(NOTE));
-    if version != *known_version {
-        *known_version = version;
+    let list_version = Some(log.note_version(NOTE));
+    if list_version != *known_version {
+        *known_version = list_version;
         compare(log, ports, manifest);
     }
 }
@@ -116,7 +117,7 @@ fn is_new_effect(log: &Stream, id: &str) -> bool {
     match log.listed_effects() {
         Ok(Some(listed)) => !listed.iter().any(|listed_id| listed_id == id),
         Ok(None) => true,
-        // If the list can't be read, the effect counts as known.
+        // If the list can't be read, the effect counts as known, so that it misses no call.
         Err(_) => false,
     }
 }

@@ -52,7 +52,8 @@ impl Pace {
             Role::Live { has_effects: true } | Role::Replaying => bulk,
             Role::Standby => {
                 let now = clock();
-                // A standby counts as behind from its first turn after `note_caught_up`.
+                // A standby yields, so that it doesn't delay the threads that replicate. It stops doing so
+                // once it has been behind for too long, counted from its first turn after `note_caught_up`.
                 let behind_since = *self.behind_since.get_or_insert(now);
                 if now - behind_since < MAX_YIELDING_TIME {
                     Turn { max_entries: STANDBY_ENTRIES, yields: true }

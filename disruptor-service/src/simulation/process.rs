@@ -81,6 +81,7 @@ impl SecondProcess {
     pub(super) fn check<D: Declaration>(self, checks: &Checks<D>, disk: &Disk) -> Result<bool, Found> {
         let number = match self {
             Self::Of(number) => number,
+            // This process is itself a second one, and the first has done the check.
             Self::Done => return Ok(true),
         };
         let middle = disk.log.len() / 2;

@@ -125,6 +125,8 @@ impl Client {
             .map_or(0, |it| it.next)
     }
 
+    /// Records that the follower has acknowledged the entries up to `last`. A reply with an earlier
+    /// vote, or with fewer entries under the same vote, changes nothing.
     pub(super) fn acknowledge(&self, vote: Ballot, last: Option<Id>) {
         let mut all = lock(&self.network.acknowledged);
         let known = all.entry(self.target).or_default();
@@ -161,14 +163,14 @@ impl Client {
         Ok(SnapshotResponse::new(their_vote.into()))
     }
 
-    /// Fails if the follower is absent, but only once it has returned. openraft then retries with a current
-    /// snapshot, instead of one that has aged during the wait.
+    /// Succeeds if the follower is present. Otherwise waits until it returns, and then fails.
     async fn require_presence(&self) -> io::Result<()> {
         let is_present = |all: &BTreeMap<_, Watcher>| all.get(&self.target).is_some_and(Watcher::is_present);
         if is_present(&self.network.watchers.borrow()) {
             return Ok(());
         }
         let _ = self.network.watchers.subscribe().wait_for(is_present).await;
+        // The snapshot has aged during the wait. The error makes openraft retry with a current one.
         Err(lost())
     }
 }

@@ -117,6 +117,7 @@ struct Feed<'a, M: MessageType, A> {
 impl<'a, M: MessageType, A: Agent<M>> Feed<'a, M, A> {
     /// Loads the last saved state, if any, into a new agent.
     fn restore(place: &'a mut Place<M>, agent: &'a mut A) -> Result<Self, BoxError> {
+        // If nothing is saved yet, ask the agent: `save` returns `None` if it has no state.
         let has_state = place.state.is_some() || agent.save().is_some();
         place.route.check(has_state)?;
         if let Some(state) = &place.state {
@@ -131,11 +132,13 @@ impl<'a, M: MessageType, A: Agent<M>> Feed<'a, M, A> {
     #[inline]
     fn handle_batch(&mut self, poller: &mut AgentPoller<M>) -> Result<Found, BoxError> {
         let shared = Arc::clone(&self.place.shared);
-        let is_simple = self.gets_all_in_order && !self.has_state && self.place.dead.is_none();
+        let has_dead_letter_to_report = self.place.dead.is_some();
+        let is_simple = self.gets_all_in_order && !self.has_state && !has_dead_letter_to_report;
         let mut batch = self.new_batch(&shared);
         batch.handle_urgent(poller)?;
         let polled = poller.take(MAX_BATCH_MESSAGES).poll(batch.deliver(is_simple));
         let control = batch.control;
+        // Dropping the batch adds its messages to the agent's progress.
         drop(batch);
         let found = match polled {
             Ok(Poll::Handled(count)) => Found::Messages { count, control },
@@ -210,14 +213,15 @@ struct Batch<'a, M: MessageType, A> {
 
 impl<M: MessageType, A: Agent<M>> Batch<'_, M, A> {
     /// Returns the callback that the poller calls for each message. `is_simple` is true if the agent receives
-    /// all messages and has no state.
+    /// all messages in order, and has neither a state nor a dead letter to report.
     #[inline(always)]
     fn deliver(
         &mut self,
         is_simple: bool,
     ) -> impl FnMut(&M, Sequence, bool) -> Result<ControlFlow<()>, BoxError> {
         move |message, sequence, _| {
-            // Before `next_note`, no message is a latency sample or a control message.
+            // Before `next_note`, no message is a latency sample or a control message. It starts at 0, so
+            // that the batch's first message takes the slow path, which sets it.
             let is_ordinary = is_simple && sequence < self.next_note;
             // The uncommon cases are in a separate function, so that this one stays small enough to be
             // inlined into the loop.
@@ -311,7 +315,9 @@ impl<M: MessageType, A: Agent<M>> Batch<'_, M, A> {
         // Mark the message as in progress before routing it, because the filter and the key function are user
         // code too, and may hang or panic.
         self.handled.progress.begin_message(sequence);
-        if let Some((_, reason)) = self.place.dead.take_if(|(dead, _)| *dead == sequence) {
+        // The poller delivers a message again after the agent has given up on it. It is then only reported.
+        let dead_letter = self.place.dead.take_if(|(dead_sequence, _)| *dead_sequence == sequence);
+        if let Some((_, reason)) = dead_letter {
             report_dead_letter(&self.place.settings, message, &reason);
             return Ok(());
         }

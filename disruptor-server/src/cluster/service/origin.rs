@@ -58,9 +58,10 @@ pub(super) fn has_origin(log: &Stream, id: u64, outputs: &Stream) -> Result<bool
     Ok(is_same_origin(&recorded, &current))
 }
 
-/// Removes the file `ORIGIN` of these outputs if it names the log with this id, because that log is becoming
-/// local again. The next conversion gives the log another id, although its events stay the same, and the
-/// outputs would then seem to come from another log.
+/// Removes the file `ORIGIN` of these outputs if it names the log with this id.
+///
+/// That log is becoming local again, and gets a new id if it is replicated later. With the old id in the
+/// file, the outputs would then seem to come from another log.
 pub(in crate::cluster) fn forget_origin(outputs: &Path, id: u64) -> io::Result<()> {
     let path = outputs.join(ORIGIN);
     let recorded = match fs::read(&path) {

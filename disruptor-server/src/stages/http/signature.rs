@@ -39,11 +39,12 @@ impl Signer {
             return;
         }
         let seconds = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-        let timestamp = format!(".{seconds}.");
+        // The signed text is `ID.SECONDS.BODY`.
+        let seconds_between_dots = format!(".{seconds}.");
         let sign = |key| {
             let mut context = hmac::Context::with_key(key);
             context.update(headers[ID].as_bytes());
-            context.update(timestamp.as_bytes());
+            context.update(seconds_between_dots.as_bytes());
             context.update(body);
             format!("v1,{}", STANDARD.encode(context.sign()))
         };

@@ -30,19 +30,22 @@ impl<'a, D: Declaration> Leading<'a, D> {
     /// the supervisor's sleep: zero if those entries are processed already, and otherwise `None`.
     pub(super) fn wake_after(&self, end: Sequence) -> Option<Duration> {
         let wake_at = &self.handle.ports.wake_at_sequence;
+        // A request for an earlier sequence stays in force.
         wake_at.set(wake_at.get().min(end));
+        // The collector may have passed `end` before it saw the request, and may then send no wake-up.
         if self.gate.processed() >= end { Some(Duration::ZERO) } else { None }
     }
 }
 
-/// Returns how long to wait before a rejected write is tried again. It fails if the entry is too large,
-/// because waiting helps with a full disk, but not with a limit that was lowered.
+/// Returns how long to wait before a rejected write is tried again. Fails if the entry is too large.
 pub(super) fn retry_after(error: CallError, max_sleep: Duration) -> Result<Duration, Failure> {
     match error {
         CallError::Busy => Ok(RETRY_INTERVAL.min(max_sleep)),
+        // The limit on an entry's size was lowered, so waiting doesn't help.
         CallError::Publish(error @ PublishError::TooLarge { .. }) => {
             Err(Failure::storage(format!("the service can't log a call of its own: {error}")))
         }
+        // Another cause, such as a full disk, may pass.
         _ => Ok(max_sleep),
     }
 }

@@ -148,18 +148,22 @@ impl<D: Declaration> Run<D> {
     /// Lets the service write its own entries to the log, which ends at `end`, and marks the run as live.
     fn allow_own_entries(&self, end: Sequence) {
         let ports = &self.handle.ports;
-        // Stages in other processes may have reported when their next scheduled call is due.
+        // The gate needs the due time of the first scheduled call. A stage in another process may have sent
+        // it, so read those messages first.
         ports.receive();
         self.shared.gate.connect(&self.log, ports.due().call);
         let was_live = ports.is_live.set(true);
         assert!(!was_live, "a run goes live once");
+        // If an earlier run has set `live_from`, that sequence stays.
         lock(&self.shared.current).live_from.get_or_insert(end);
     }
 
     /// Begins the leader's work for the sessions, and starts to deliver the messages of the channels.
     fn start_sessions_and_channels(&mut self) -> Result<(), Failure> {
         let ports = &self.handle.ports;
+        // Each open session gets a whole grace period to reconnect.
         lock(&ports.sessions).lead(nanos(SystemTime::now()), self.shared.config.grace_nanos());
+        // If a channel is full, this makes the gate refuse clients from the first call on.
         self.deliveries.write(&self.shared.gate, ports, self.shared.config.max_backlog);
         courier::start(&self.shared, ports).map_err(Failure::no_thread)?;
         Ok(())
@@ -173,10 +177,11 @@ impl<D: Declaration> Run<D> {
                 format!("the log ends here, but the outputs or a snapshot reach sequence {handled_below}");
             return Err(Failure::new(FailureKind::LogBehind, reason).at(end));
         }
-        let mismatch = &self.handle.ports.mismatch;
-        if mismatch.get() < end {
+        // This is `Sequence::MAX` unless the replay has found an entry whose outputs differ.
+        let first_mismatch = &self.handle.ports.mismatch;
+        if first_mismatch.get() < end {
             let reason = "the outputs differ from those in the output stream";
-            return Err(Failure::new(FailureKind::Diverged, reason).at(mismatch.get()));
+            return Err(Failure::new(FailureKind::Diverged, reason).at(first_mismatch.get()));
         }
         Ok(())
     }
@@ -190,7 +195,7 @@ impl<D: Declaration> Run<D> {
         drop(watch);
         let must_wait = has_changed || lock(&self.shared.current).has_unreplicated_notes;
         if must_wait && !self.shared.wait_for_standbys(&self.log) {
-            // The service is stopping, so this run ends, and no other follows.
+            // The wait fails only if the service is stopping. `Replan` then starts no other run.
             return Err(RunError::Replan);
         }
         Ok(())
@@ -198,7 +203,8 @@ impl<D: Declaration> Run<D> {
 
     /// Fails unless the run may go live with its planned manifest, and a log that ends at `end`.
     fn check_plan(&self, watch: &Watch, end: Sequence) -> Result<(), RunError> {
-        // A change such as a new stateful stage must be planned for the present end of the log.
+        // A change such as a new stateful stage applies from the end of the log on. If the plan doesn't have
+        // `end` for it, a new run must plan again.
         if watch.is_premature(end) {
             return Err(RunError::Replan);
         }
@@ -222,14 +228,14 @@ impl<D: Declaration> Run<D> {
     fn save_new_states(&mut self) {
         let standbys_must_adopt = self.adopts_snapshot_after().is_some();
         if self.preconditions.has_resharded {
-            // Only this build can compute these states again, so write them at once, and wait for that.
+            // A later build couldn't repeat this build's reshard. So write the states now, and wait for that.
             self.write_snapshot(Instant::now().checked_add(self.shared.config.timeout));
         } else if self.preconditions.needs_snapshot {
-            // No stored snapshot has these states.
+            // No stored snapshot has these states. The flag makes the leader request one in a later turn.
             lock(&self.shared.commands).snapshot = true;
         }
         if standbys_must_adopt {
-            // The standbys take the states of this new build from a later snapshot.
+            // After this upgrade, the standbys wait for a snapshot from which to take the leader's states.
             lock(&self.shared.commands).snapshot = true;
         }
     }
@@ -243,10 +249,11 @@ impl<D: Declaration> Run<D> {
         if version > 1 && self.log.next_sequence() == 0 {
             drop(gate.append(Entry::Version(version), SystemTime::now()));
         }
-        // If this service was restored from a backup, a halted channel tells its new messages from the old
-        // ones by their times. Messages of overdue scheduled calls would get the old due times, so a tick
-        // first moves the log's time to the present.
-        if !D::TARGETS.is_empty() && self.handle.ports.due().call <= nanos(SystemTime::now()) {
+        let has_channels = !D::TARGETS.is_empty();
+        let has_overdue_call = || self.handle.ports.due().call <= nanos(SystemTime::now());
+        if has_channels && has_overdue_call() {
+            // The tick moves the log's time to the present. Without it, the call's messages would get its
+            // old due time. After a restore from a backup, a halted channel could take them for old messages.
             drop(gate.append(Entry::Tick, SystemTime::now()));
         }
         // Overdue timers of all workers fire before the first call.

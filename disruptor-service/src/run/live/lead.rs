@@ -27,12 +27,14 @@ impl<D: Declaration> Run<D> {
         self.request_snapshot();
         if self.checkpoint.at.elapsed() >= CHECKPOINT_INTERVAL {
             self.make_checkpoint()?;
+            // The run works, so a later failure is retried after the shortest delay.
             backoff.reset();
         }
         self.deliveries.write(&self.shared.gate, &self.handle.ports, self.shared.config.max_backlog);
         let leading = Leading::new(&self.shared, &self.handle, &self.log);
-        let sleep = self.own_calls.write(&leading, POLL_INTERVAL)?;
-        self.sessions.write(&leading, sleep)
+        // Each of these two writers gets a limit for the sleep, and returns it, or a shorter one.
+        let max_sleep = self.own_calls.write(&leading, POLL_INTERVAL)?;
+        self.sessions.write(&leading, max_sleep)
     }
 
     /// Logs a request for a snapshot if one is due or was asked for, unless another is in progress.
@@ -82,14 +84,14 @@ impl<D: Declaration> Run<D> {
 
     /// Whether retention by age needs a new snapshot, so that it can remove old data.
     ///
-    /// That happens even without new calls. Two snapshots are stored: the older one keeps retention from
-    /// removing the log after it, and both contain replies.
+    /// It needs one even without new calls, because the two stored snapshots keep old data: both contain
+    /// replies, and the older one needs the log that follows it.
     fn is_snapshot_due_for_retention(&self) -> bool {
         let Some(age) = self.retention_age else { return false };
         let interval = (age / SNAPSHOTS_PER_RETENTION_AGE).max(CHECKPOINT_INTERVAL);
         let has_interval_passed = self.snapshot.at.elapsed() >= interval;
-        // That clock starts again with each run, so a service that often restarts would never reach the
-        // interval. Until the run's first request, the stored snapshot's age therefore counts too.
+        // Each run resets `snapshot.at`, so the interval may never pass if the service often restarts.
+        // The run's first snapshot is therefore also due if the stored one is too old.
         let is_due_from_earlier_run = self.lacks_snapshot_within(interval) && !self.has_requested_snapshot;
         has_interval_passed || is_due_from_earlier_run
     }
@@ -104,14 +106,18 @@ impl<D: Declaration> Run<D> {
     fn make_checkpoint(&mut self) -> Result<(), Failure> {
         let ports = &self.handle.ports;
         let work = ports.work.get();
-        if work > self.checkpoint.work || ports.wants_hashes.get() {
+        let has_new_work = work > self.checkpoint.work;
+        // `wants_hashes` stays set until the collector has logged all hashes, for which the log needs room.
+        if has_new_work || ports.wants_hashes.get() {
             ports.wants_hashes.set(true);
+            // This empty slot makes the collector run, even if no further entry arrives.
             self.handle.send_marker();
         }
         self.checkpoint = Mark::now(work);
         self.store_positions()
     }
 
+    /// Stores the positions of all effects, if any of them has moved since the last time.
     fn store_positions(&mut self) -> Result<(), Failure> {
         let positions = || self.handle.ports.effects.iter().filter_map(|effect| effect.position.as_ref());
         // Positions only grow, so their sum changes whenever one of them does.

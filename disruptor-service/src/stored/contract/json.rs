@@ -201,6 +201,7 @@ fn resolve<'a>(root: &'a Value, reference: &str) -> Option<&'a Value> {
     let mut parts = reference.strip_prefix('#')?.split('%');
     let mut pointer = parts.next()?.as_bytes().to_vec();
     for part in parts {
+        // After each `%` come two hex digits for one byte, and then plain text.
         pointer.push(u8::from_str_radix(part.get(..2)?, 16).ok()?);
         pointer.extend(&part.as_bytes()[2..]);
     }
@@ -319,11 +320,14 @@ struct Buffered {
 }
 
 impl Buffered {
-    /// Returns what is buffered inside `form`, which is one of `olds`, and inside its counterpart among
-    /// `news`. Serde buffers the content of an untagged enum, and of one whose tag is the value of a field.
+    /// Returns the flags for the content of `form`, which is one of `olds`, and of its counterpart in `news`.
     fn inside(self, form: &Form, olds: &[Form], news: &[Form]) -> Self {
-        let has_tag = form.name_from_tag().is_some();
-        Self { old: self.old || has_tag || is_untagged(olds), new: self.new || has_tag || is_untagged(news) }
+        // Serde buffers the content of an enum that is untagged, or whose tag is the value of a field.
+        let has_tag_field = form.name_from_tag().is_some();
+        Self {
+            old: self.old || has_tag_field || is_untagged(olds),
+            new: self.new || has_tag_field || is_untagged(news),
+        }
     }
 }
 
@@ -413,7 +417,7 @@ impl Comparison<'_> {
     /// Compares each form of the old schema with its counterpart in the new one.
     fn schemas(&mut self, old: &Value, new: &Value, path: &str, buffered: Buffered) {
         let pair = || Pair { old: old.to_string(), new: new.to_string(), buffered };
-        // A recursive type leads back to a pair that is already being compared.
+        // Skip a pair that has been seen, or a recursive type would be compared forever.
         let is_new_pair = self.open.insert(pair());
         if !is_new_pair {
             return;
@@ -423,9 +427,9 @@ impl Comparison<'_> {
         for old_index in 0..olds.len() {
             self.form_with_counterpart(&olds, old_index, &news, path, buffered);
         }
-        // A schema without references can't contain itself. Forget its pair, so that a break is reported at
-        // every path where the pair occurs.
-        if !old.to_string().contains("$ref") {
+        let may_be_recursive = old.to_string().contains("$ref");
+        if !may_be_recursive {
+            // The pair may occur at other paths too. Forget it, so that its breaks are reported at each.
             self.open.remove(&pair());
         }
     }
@@ -459,15 +463,18 @@ impl Comparison<'_> {
         } else if old.kind() == "null" {
             self.refuse(path, "can be null in stored data");
         } else {
+            // The reason describes the new type by its first form that isn't the null of an `Option`.
             let new = news.iter().find(|new| new.kind() != "null");
             self.refuse(path, changed(old, new.unwrap_or(&Form::default())));
         }
     }
 
-    /// Returns true if a new or changed variant could take the data of the old `form`, because serde picks
-    /// the first untagged variant that fits. `earlier_olds` precede `form`, and `earlier_news` precede its
-    /// counterpart.
+    /// Returns true if a new or changed variant could take the data of the old `form` before its counterpart
+    /// gets it. Serde picks the first untagged variant that fits.
+    ///
+    /// `earlier_olds` come before `form`, and `earlier_news` come before its counterpart.
     fn may_be_intercepted(&self, form: &Form, earlier_olds: &[Form], earlier_news: &[Form]) -> bool {
+        // An unchanged variant is harmless, because the old type tried it before `form` too.
         let is_unchanged = |new: &Form| earlier_olds.iter().any(|old| self.is_same(old, new));
         earlier_news.iter().any(|new| could_take_data(new, form) && !is_unchanged(new))
     }
@@ -500,6 +507,7 @@ impl Comparison<'_> {
     /// Records where the new form takes fewer values than the old one.
     fn forms(&mut self, old: &Form, new: &Form, path: &str, buffered: Buffered) {
         self.other_keywords(old, new, path);
+        // The type null has only one value, so a constant doesn't narrow it.
         if let Some(constant) = new.keywords.get("const")
             && new.kind() != "null"
             && constant != old.get("const")
@@ -565,8 +573,11 @@ impl Comparison<'_> {
     /// Compares the fields of two structs, or the keys and values of two maps.
     fn objects(&mut self, old: &Form, new: &Form, path: &str, buffered: Buffered) {
         let becomes_buffered = buffered.new && !buffered.old;
+        // The pattern for integer keys is `^\d+$`, or `^-?\d+$` if they are signed.
         let has_integer_keys = new.entries("patternProperties").any(|(key, _)| key.ends_with(r"\d+$"));
-        let may_have_unknown_fields = self.data.is_raw && old.others().is_null();
+        let is_written_by_clients = self.data.is_raw;
+        let old_ignores_unknown_fields = old.others().is_null();
+        let may_have_unknown_fields = is_written_by_clients && old_ignores_unknown_fields;
         if becomes_buffered && has_integer_keys {
             self.refuse(path, "has integer keys, which serde can't read inside a tagged or untagged enum");
         } else if may_have_unknown_fields && new.denies_unknown_fields() {
@@ -591,16 +602,18 @@ impl Comparison<'_> {
 
     /// Checks what becomes of each field that only the old form has.
     fn removed_fields(&mut self, old: &Form, new: &Form, path: &str, buffered: Buffered) {
-        let added = new.entries("properties").find(|(name, _)| old.field(name).is_none());
+        let first_added = new.entries("properties").find(|(name, _)| old.field(name).is_none());
         for (name, old_field) in old.entries("properties").filter(|(name, _)| new.field(name).is_none()) {
             let path = format!("{path}.{name}");
             if let Some(new_values) = new.map_values() {
+                // The new type reads the field as an entry of a map.
                 self.schemas(old_field, new_values, &path, buffered);
             } else if new.denies_unknown_fields() {
                 self.refuse(&path, "is in stored data, and the type now denies it");
             } else if self.data.is_previous
-                && let Some((added, _)) = added
+                && let Some((added, _)) = first_added
             {
+                // Removing a field is allowed. But a build that also adds one may have renamed the field.
                 self.refuse(
                     &path,
                     format!("is gone and `{added}` is new; if it was renamed, its value would be lost"),
