@@ -164,14 +164,15 @@ impl StatusPublisher {
         let mut status = before.clone();
         change(&mut status);
         let mut lines = Vec::from_iter(status.describe_role_change(before.role));
-        // A leader counts only once the stream is available.
-        let leader = if is_available { self.remember_leader(&status) } else { LeaderChange::Unchanged };
-        if leader != LeaderChange::Unchanged {
+        // A new leader is logged, and counted as a failover, only once the stream is available.
+        let leader_change =
+            if is_available { self.remember_leader(&status) } else { LeaderChange::Unchanged };
+        if leader_change != LeaderChange::Unchanged {
             lines.extend(status.describe_standby());
         }
         self.details.send_modify(|details| {
             details.is_available = is_available;
-            if leader == LeaderChange::Failover {
+            if leader_change == LeaderChange::Failover {
                 details.failovers += 1;
             }
         });

@@ -58,8 +58,9 @@ fn open_consumers<M: MessageType>(
 /// Creates the state that a durable worker shares with the engine.
 fn durable_state(worker: &str, agent: &str, started: Instant, consumer: &Consumer) -> Arc<Shared> {
     let shared = Arc::new(Shared::new(worker, agent, started, Some(consumer.stopper())));
-    // Assume that the agent has messages to replay, until its thread has checked.
-    shared.progress.set_starting(consumer.next_sequence() > 0);
+    // A worker that resumes may have messages to replay. It counts as starting until its thread has checked.
+    let resumes = consumer.next_sequence() > 0;
+    shared.progress.set_starting(resumes);
     shared
 }
 

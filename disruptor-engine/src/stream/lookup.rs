@@ -98,7 +98,7 @@ struct KeySearch<'a> {
 }
 
 impl KeySearch<'_> {
-    /// Moves the search past this stored event, and counts the event if it has the key.
+    /// Moves the search backwards past this stored event, and counts the event if it has the key.
     fn pass(&mut self, sequence: Sequence, event: &[u8]) {
         self.end = sequence;
         if Event::key_of(event) == Some(self.key.as_bytes()) {
@@ -141,18 +141,20 @@ impl StreamCore {
 
     /// Extends the index until it has nearly caught up with the journal, or fails.
     fn index_in_background(&self) {
-        let readable = || self.signal.committed().min(self.written());
-        let mut target = readable();
+        // An event can be indexed once it is both committed and in the journal.
+        let indexable_end = || self.signal.committed().min(self.written());
+        let few_events = MAX_HITS as Sequence;
+        let mut target = indexable_end();
         loop {
             match self.extend_index_and_pause(target) {
                 Ok(Progress::Behind | Progress::Overtaken) => {}
                 Ok(Progress::Complete) => {
                     // A few new events are left to the next start, so that the thread doesn't run forever.
-                    let new_events = readable() - target;
-                    if new_events <= MAX_HITS as Sequence {
+                    let new_events = indexable_end() - target;
+                    if new_events <= few_events {
                         break;
                     }
-                    target = readable();
+                    target = indexable_end();
                 }
                 // The next lookup reports an error of the journal.
                 Ok(Progress::Failed) | Err(_) => break,
@@ -188,6 +190,7 @@ impl StreamCore {
     /// Frees the index of a stream that has just gone idle. If another thread is using the index, that thread
     /// frees it.
     pub(super) fn release_index(&self) {
+        // Drop the background thread's handle too, unless that thread still runs.
         lock(&self.indexer.thread).take_if(|thread| thread.is_finished());
         if let Ok(mut index) = self.indexer.index.try_lock() {
             self.unload_index(&mut index);
@@ -198,7 +201,8 @@ impl StreamCore {
     fn unload_index(&self, slot: &mut Option<Box<Index>>) {
         if let Some(mut index) = slot.take() {
             let tail = self.tail();
-            // A fenced stream must not write, and loses nothing if it doesn't.
+            // The fence prevents the save if another stream has taken over the directory. That loses nothing,
+            // because the index is only a cache.
             let _ = self.consumers.fence.guard(|| {
                 index.save(&tail);
                 Ok(())
@@ -268,6 +272,7 @@ impl StreamCore {
     ) -> Result<Progress, Error> {
         let index = self.load_index(slot, tail)?;
         if index.end() < target {
+            // The outer error comes from the journal, and the inner one from writing the index.
             let is_written = index.extend(tail, target)?.is_ok();
             if !is_written {
                 return Ok(Progress::Failed);
@@ -316,6 +321,7 @@ impl StreamCore {
         };
         let Some(index) = slot.as_ref() else { return Ok(Attempt::Failed) };
         let Ok(found) = find(index) else {
+            // The index can't be read, so the next attempt must load it again.
             *slot = None;
             return Ok(Attempt::Failed);
         };
@@ -324,7 +330,9 @@ impl StreamCore {
             return Ok(Attempt::Unfinished);
         }
         let first = index.first();
+        // The index may reach beyond `target`, or retention may have removed all events below `target`.
         let end = index.end().min(target).max(first);
+        // An idle stream keeps no index in memory.
         if self.is_idle() {
             self.unload_index(&mut slot);
         }
@@ -401,22 +409,23 @@ impl StreamCore {
 
     /// Returns the first event below `end` whose time is at or after `time`, or else `end`.
     fn find_time(&self, time: u64, end: Sequence) -> Result<Sequence, Error> {
-        // While the journal can't be written, only a write-ahead log has the newest events.
+        // While the journal can't be written, only a write-ahead log has the newest events. Otherwise
+        // `unwritten` is empty, and `journal_end` is `end`.
         let unwritten = self.missing_after_write_through(end);
         let journal_end = unwritten.sequences.start;
-        let found = self.find_time_in_journal(time, journal_end)?;
-        if found < journal_end {
-            return Ok(found);
+        let in_journal = self.find_time_in_journal(time, journal_end)?;
+        if in_journal < journal_end {
+            return Ok(in_journal);
         }
-        let found = (journal_end..end).find(|sequence| is_at_or_after(unwritten.get(*sequence), time));
-        Ok(found.unwrap_or(end))
+        let in_unwritten = (journal_end..end).find(|sequence| is_at_or_after(unwritten.get(*sequence), time));
+        Ok(in_unwritten.unwrap_or(end))
     }
 
     /// Like [`find_time`](Self::find_time), if the journal has all events below `end`.
     fn find_time_in_journal(&self, time: u64, end: Sequence) -> Result<Sequence, Error> {
-        // The index names the first block of events that has a late enough one. Once it has found a block,
-        // the later events needn't be indexed.
+        // The index only finds the first block of events that reaches `time`. The loop below finds the event.
         let find_block = |index: &Index| index.find_time(time);
+        // With `is_some`, the lookup stops indexing as soon as it has found a block.
         let Lookup { found: block, indexed } = self.look_up(end, &find_block, Some(Option::is_some))?;
         let mut events = match block {
             Some(block) => self.tail().follow_near(block.first, block.segment, block.frame)?,
@@ -515,6 +524,7 @@ impl Stream {
     /// # Errors
     /// Returns [`Error::Journal`] if the journal can't be read.
     pub fn update_index(&self) -> Result<(), Error> {
+        // A lookup that searches for nothing only extends the index.
         self.core.look_up(self.committed(), &|_| Ok(()), None).map(drop)
     }
 }

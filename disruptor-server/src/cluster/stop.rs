@@ -141,7 +141,7 @@ impl Cluster {
             }
         }
         for (name, thread) in threads {
-            // A thread that panicked has already printed its message.
+            // A thread that panicked has already printed its message, and doesn't count as late.
             let has_ended = thread.join().unwrap_or(true);
             if !has_ended {
                 unfinished.late.push(name);

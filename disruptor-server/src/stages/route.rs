@@ -116,7 +116,9 @@ impl Router {
         if !passes("when", when, event)? {
             return Err(Unrouted::Unmatched);
         }
-        if !by.is_empty() && passes("by", by, event)? {
+        // `by` is an optional map. Passing the event through it computes the value, which `see` then returns.
+        let has_value = !by.is_empty() && passes("by", by, event)?;
+        if has_value {
             let case = find_case(&self.cases, by.see(*event).payload());
             by.free_large_result();
             if let Some(target) = case {
@@ -185,7 +187,8 @@ impl Handler for Route {
         let sent = self.deliveries.send();
         match sent {
             Ok(()) => self.finished = self.taken,
-            // Some targets may have got their events, and must not get them again after a restart.
+            // Some targets may have got their events. Store those deliveries in `self.ahead`, so that a
+            // restart doesn't repeat them.
             Err(_) => self.ahead.add(self.deliveries.ahead(), self.taken),
         }
         sent

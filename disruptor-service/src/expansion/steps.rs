@@ -66,9 +66,11 @@ pub fn wired<T>(steps: T) -> Result<T, Failure> {
 
 /// Returns the cores of the launched threads, given the `list` of cores for the declared threads.
 ///
-/// A service may split a declared thread into several launched threads, which share its core. `threads` names
-/// the declared thread of each launched one, by the index of its first stage. For example, the list `[4, 5]`
-/// and the threads `[0, 2, 0]` give `[4, 5, 4]`, if there is no shard.
+/// A service may split a declared thread into several launched threads, which share its core. For each
+/// launched thread, `threads` has the index of the stage at which its declared thread begins.
+///
+/// For example, two declared threads without shards begin at the stages 0 and 2, and `list` is `[4, 5]`. If
+/// the first thread is split, `threads` may be `[0, 2, 0]`, which gives `[4, 5, 4]`.
 ///
 /// If `list` is too short, so is the result.
 pub fn cores<D: Declaration>(list: impl IntoIterator<Item = usize>, threads: &[usize]) -> Vec<usize> {
@@ -84,9 +86,11 @@ pub fn cores<D: Declaration>(list: impl IntoIterator<Item = usize>, threads: &[u
 }
 
 /// Returns how many cores go to the declared threads that begin before the stage `end`. `first_stages` has
-/// the first stage of each thread, and may repeat it.
+/// the first stage of each thread.
 fn cores_before<D: Declaration>(end: usize, first_stages: &[usize]) -> usize {
-    (0..end).filter(|stage| first_stages.contains(stage)).map(workers_of::<D>).sum()
+    // Go through the stages, so that a thread counts only once even if `first_stages` repeats it.
+    let earlier_threads = (0..end).filter(|stage| first_stages.contains(stage));
+    earlier_threads.map(workers_of::<D>).sum()
 }
 
 /// Turns a step into a stage of the ring, for which a slot counts as handled as soon as the step returns.

@@ -57,6 +57,7 @@ struct Inner<D: Declaration> {
 impl<D: Declaration> Inner<D> {
     /// Opens a new connection, to which all unanswered calls have yet to be sent.
     fn connect(&mut self, shared: &Arc<Shared<D>>) -> Result<(), CallError> {
+        // `since` is a sequence from before the oldest unanswered call. Without such a call, there is none.
         if self.unanswered.is_empty() {
             self.hello.since = None;
         }
@@ -71,7 +72,7 @@ impl<D: Declaration> Inner<D> {
     }
 
     /// Brings the connection up to date, and returns it: connects if necessary, sends the calls that the
-    /// connection lacks, and leaves the session if the gateway has closed it.
+    /// connection lacks, and leaves the session if `close` was called.
     fn flush(&mut self, shared: &Arc<Shared<D>>) -> Result<&mut Connection<D>, CallError> {
         if self.connection.is_none() {
             self.connect(shared)?;
@@ -87,6 +88,7 @@ impl<D: Declaration> Inner<D> {
     /// Sends the unanswered calls that the current connection doesn't have yet.
     fn resend_unanswered(&mut self) -> Result<(), CallError> {
         let connection = self.connection.as_mut().expect("it is connected");
+        // `first` is the number of the oldest unanswered call, so all calls below it have their replies.
         let acknowledged = self.first;
         for input in self.unanswered.range(self.sent..) {
             let number = self.first + self.sent as u64;
@@ -110,6 +112,7 @@ impl<D: Declaration> Inner<D> {
         if self.is_closing {
             return Err(CallError::SessionClosed);
         }
+        // `first` is the number of the oldest unanswered call, so all calls below it have their replies.
         let acknowledged = self.first;
         let unanswered_calls = self.unanswered.len();
         let connection = self.flush(shared)?;
@@ -131,8 +134,9 @@ impl<D: Declaration> Inner<D> {
 
     /// Keeps the input of a call that was just sent, so that a new connection can send it again.
     fn add_unanswered(&mut self, input: Vec<u8>, sequence_before_call: Sequence) {
-        // In `since`, a new connection must name a sequence from before the oldest unanswered call.
-        if self.unanswered.is_empty() || self.hello.since.is_none() {
+        // A new connection needs `since`: a sequence of the log from before the oldest unanswered call.
+        let is_oldest_call = self.unanswered.is_empty();
+        if is_oldest_call || self.hello.since.is_none() {
             self.hello.since = Some(sequence_before_call);
         }
         self.unanswered.push_back(input);
@@ -189,8 +193,8 @@ impl<D: Declaration> Inner<D> {
 
     /// Forgets the oldest unanswered call, which has got this outcome.
     fn finish_oldest_call(&mut self, shared: &Shared<D>, outcome: &Outcome<D::Reply>, max_calls: usize) {
-        // In `since`, a new connection must name a sequence from before the remaining calls. They follow this
-        // call in the log, so its sequence will do, even if they were sent before its reply was seen.
+        // A new connection needs `since`: a sequence of the log from before the remaining calls. This call's
+        // sequence will do, because they follow it in the log, however early they were sent.
         if let Ok(answer) = outcome {
             self.hello.since = Some(answer.sequence);
         }
@@ -224,16 +228,17 @@ fn take_message_before<D: Declaration>(
     connection: &mut Connection<D>,
     resume: &mut Resume,
 ) -> Option<String> {
-    let before = match next_reply {
+    let messages_end = match next_reply {
         // Only the messages of earlier entries precede a reply.
         Some(Ok(answer)) => Some(answer.sequence),
-        // An error has no sequence, and precedes all messages.
+        // An error has no sequence, and comes first. No message lies below -1.
         Some(Err(_)) => Some(-1),
+        // No reply is waiting, so any message that is due will do.
         None => None,
     };
     let mut taken = None;
     let wants_more = false;
-    connection.read_messages(before, |number, message| {
+    connection.read_messages(messages_end, |number, message| {
         resume.received = number + 1;
         resume.time = message.time;
         taken = Some(String::from_utf8_lossy(&message.json).into_owned());
@@ -290,6 +295,7 @@ impl<D: Declaration> LocalSession<D> {
             block_on(deadline, |context| lock(&self.inner).poll_receive(&self.shared, context)).transpose()
         };
         match Request::new(&self.shared).timeout(timeout).retry(receive) {
+            // `retry` tries again after these errors until the deadline, so they mean a timeout.
             Err(CallError::Busy | CallError::Recovering) => Ok(None),
             received => received,
         }

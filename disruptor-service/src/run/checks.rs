@@ -18,18 +18,20 @@ use crate::stored::source::Source;
 /// Returns the name of an effect that has acted on the call with this sequence, if there is one.
 pub(crate) fn effect_beyond(log: &impl Source, sequence: Sequence) -> Result<Option<String>, Failure> {
     let Some(manifest) = Manifest::load(log)? else { return Ok(None) };
-    // Before `strict_from`, the log was written under older rules, which let an effect get ahead of a failing
-    // stage. The failed call must remain skippable, so no effect counts there.
+    // Entries below `strict_from` were written under older rules, which let an effect act on a call at which
+    // a stage failed. Such a call must remain skippable, so ignore the effects there.
     if sequence < manifest.strict_from {
         return Ok(None);
     }
     let positions = log.effect_positions()?;
     for effect in manifest.effects() {
-        // An effect that was added after the call is beyond it without having acted on it.
+        // An effect that was added after the call hasn't acted on it, although its position is past it.
         if effect.first > sequence {
             continue;
         }
-        if positions.iter().any(|(name, at)| *name == position_name(&effect.id) && *at > sequence) {
+        let is_past_call =
+            positions.iter().any(|(name, at)| *name == position_name(&effect.id) && *at > sequence);
+        if is_past_call {
             return Ok(Some(effect.name.clone()));
         }
     }
@@ -40,6 +42,7 @@ pub(crate) fn effect_beyond(log: &impl Source, sequence: Sequence) -> Result<Opt
 /// later record of hashes or of a delivery, or an effect's position.
 pub(crate) fn is_handled_in_log(log: &impl Source, sequence: Sequence) -> Result<bool, Failure> {
     let is_proof = |_, entry: Entry<'_>| match entry {
+        // Each of these two entries names a sequence below which the stages had handled all entries.
         Entry::Hashes(record) => hashes::end_of(record.bytes) > sequence,
         Entry::Channel(ChannelEntry::Delivered { handled, .. }) => handled > sequence,
         Entry::Call { .. }
@@ -60,10 +63,12 @@ pub(super) fn is_handled<D: Declaration>(
     Streams { log, outputs }: &Streams,
     sequence: Sequence,
 ) -> Result<bool, Failure> {
-    let has_output = matches!(Written::find(outputs)?, Written::UpTo(last) if last.sequence >= sequence);
-    // The outputs prove nothing if a run has skipped the entry, even if that skip was undone later.
+    let outputs_reach_entry =
+        matches!(Written::find(outputs)?, Written::UpTo(last) if last.sequence >= sequence);
+    // A run that skips the entry also writes outputs past it. They prove nothing, even once that skip is
+    // undone.
     let was_skipped = lock(&shared.current).followed_skips.contains(&sequence);
-    let is_shown_by_outputs = has_output && !was_skipped;
+    let is_shown_by_outputs = outputs_reach_entry && !was_skipped;
     Ok(is_shown_by_outputs || sequence < newest_snapshot(log)? || is_handled_in_log(log, sequence)?)
 }
 

@@ -111,7 +111,8 @@ impl Replicate {
     /// is `None` if this build can't decode it.
     #[inline]
     fn must_begin_batch(&self, sequence: Sequence, entry: Option<Entry<'_>>) -> bool {
-        if sequence < self.committed {
+        let is_committed = sequence < self.committed;
+        if is_committed {
             // A scheduled call that earlier entries may cancel needs the results of all of them.
             return entry.is_some_and(|entry| entry.tentative_timer().is_some());
         }
@@ -133,7 +134,9 @@ impl Replicate {
         assert!(self.ahead.len() as Sequence <= self.published, "only published slots are held back");
         if let Some(guests) = guests {
             let committed_slots = self.published - self.ahead.len() as Sequence;
-            guests.run(self.word.map(|word| (word, committed_slots)));
+            // `replicate` is the guest with this progress word. It must stop after the committed slots.
+            let limit = self.word.map(|word| (word, committed_slots));
+            guests.run(limit);
         }
     }
 }
@@ -199,7 +202,7 @@ impl<D: Declaration> Feeder<D> {
             let (committed, synced) = self.consumer.ends();
             self.replicate.advance(committed, guests);
             self.report_checked_calls();
-            let count = match self.take_requests() {
+            let waiting_entries = match self.take_requests() {
                 Asked::Stop => return Ok(()),
                 Asked::Nothing => self.peek_publishable(committed, synced, half_ring)?,
                 // The marker waits for the slots that are ahead of the commit, so add no more of those.
@@ -208,27 +211,28 @@ impl<D: Declaration> Feeder<D> {
                     if !self.publish_marker(feed, requests) {
                         return Ok(());
                     }
-                    let count = self.peek_committed(committed)?;
-                    if count == 0 {
-                        // Don't wait for work, because only the next round releases the marker's slot.
+                    // Only `advance` releases the marker's slot, so it must run before any wait.
+                    let committed_entries = self.peek_committed(committed)?;
+                    if committed_entries == 0 {
+                        // Skip `wait_for_work`. The next round calls `advance`.
                         continue;
                     }
-                    // Release the marker's slot now, because the batch may have to wait for room.
+                    // `publish_turn` may wait for room in the ring.
                     self.replicate.advance(committed, guests);
-                    count
+                    committed_entries
                 }
             };
-            if count == 0 {
+            if waiting_entries == 0 {
                 pace.note_caught_up();
                 self.wait_for_work(committed)?;
-            } else if !self.publish_turn(feed, &mut pace, count, half_ring)? {
+            } else if !self.publish_turn(feed, &mut pace, waiting_entries, half_ring)? {
                 return Ok(());
             }
         }
     }
 
-    /// On the live leader, tells the standbys which calls' outputs are known to read back, so that they skip
-    /// that check.
+    /// The live leader checks that each call's outputs can be read back. This tells the standbys which calls
+    /// have passed that check, so that they needn't repeat it.
     #[inline]
     fn report_checked_calls(&self) {
         if self.handle.ports.is_live.get() {
@@ -264,6 +268,7 @@ impl<D: Declaration> Feeder<D> {
         if !self.holds_entry {
             return Ok(0);
         }
+        // The difference is negative if the feeder has run ahead of the commit.
         Ok(usize::try_from(committed - self.next_unpublished()).unwrap_or(0))
     }
 
@@ -293,10 +298,11 @@ impl<D: Declaration> Feeder<D> {
     #[inline]
     fn wait_for_work(&mut self, committed: Sequence) -> Result<(), Failure> {
         let next = self.next_unpublished();
-        // A new sync ends the wait only if the feeder has no entry yet, and entries may run ahead.
-        let reads_ahead = !self.holds_entry && self.replicate.word.is_some();
+        let has_replicate_stage = self.replicate.word.is_some();
+        // Entries can run ahead only with that stage, and never past an entry that the feeder still holds.
+        let waits_for_sync = has_replicate_stage && !self.holds_entry;
         let has_moved =
-            |(now_committed, now_synced)| now_committed > committed || (reads_ahead && now_synced > next);
+            |(now_committed, now_synced)| now_committed > committed || (waits_for_sync && now_synced > next);
         if self.wait_for_log(has_moved) { Ok(()) } else { Err(Failure::log_closed()) }
     }
 
@@ -365,6 +371,7 @@ impl<D: Declaration> Feeder<D> {
     /// Moves the sequencer past the committed events that the consumer has skipped. The consumer skips timer
     /// events that someone has published directly to the log.
     fn pass_skipped_events(&mut self) {
+        // Each event below `next_unpublished` has either entered the ring or been skipped.
         let skipped_to = self.next_unpublished().min(self.replicate.committed);
         let cursor = &mut self.sequencer.cursor;
         cursor.next = cursor.next.max(skipped_to);
@@ -375,13 +382,14 @@ impl<D: Declaration> Feeder<D> {
     fn publish(&mut self, feed: &mut dyn Feed<D::Event>, wanted: usize) -> Result<bool, RunError> {
         let Some(mut count) = self.prepare_batch(wanted)? else { return Ok(false) };
         self.sequencer.strict_from = self.handle.ports.strict_from.get();
-        let first = Entry::decode(&self.consumer.current().map_err(unreadable)?);
-        if let Some(Entry::Call { origin: Origin::Timer { is_tentative, .. }, .. }) = first {
+        let first_entry = Entry::decode(&self.consumer.current().map_err(unreadable)?);
+        if let Some(Entry::Call { origin: Origin::Timer { is_tentative, .. }, .. }) = first_entry {
             // A batch that begins with a scheduled call has only that call.
             count = 1;
-            // Earlier entries may cancel a tentative call, or set an earlier timer, so wait for them.
-            let next = self.sequencer.cursor.next;
-            if is_tentative && !self.wait_until(|| self.processed() >= next) {
+            // A tentative call is void if an earlier entry cancels it, or sets a timer that is due sooner. So
+            // the stages must handle the earlier entries first.
+            let earlier_entries_end = self.sequencer.cursor.next;
+            if is_tentative && !self.wait_until(|| self.processed() >= earlier_entries_end) {
                 return Ok(false);
             }
         }
@@ -391,8 +399,8 @@ impl<D: Declaration> Feeder<D> {
         Ok(is_open)
     }
 
-    /// Does what a run that isn't live must do before each batch. Returns how many of the `wanted` entries
-    /// the batch may have, or `None` if the run is ending.
+    /// Returns how many of the `wanted` entries the next batch may have, or `None` if the run is ending.
+    /// First, a side run waits for the main run, and a standby or a recovery reads the leader's decisions.
     #[inline]
     fn prepare_batch(&mut self, wanted: usize) -> Result<Option<usize>, RunError> {
         let ports = &self.handle.ports;
@@ -402,9 +410,9 @@ impl<D: Declaration> Feeder<D> {
             return Ok(self.wait_for_main_run().map(|processed_entries| wanted.min(processed_entries)));
         }
         if !ports.is_live.get() {
-            // A standby or a recovery follows what the leader has decided and checked.
             let Some(log) = self.shared.log() else { return Ok(None) };
             self.follow_notes(&log)?;
+            // The leader has checked the outputs of these calls, so this run needn't.
             self.sequencer.checked = self.consumer.checked();
         }
         Ok(Some(wanted))
@@ -414,17 +422,20 @@ impl<D: Declaration> Feeder<D> {
     /// acts on a call at which the main run fails. Returns how many entries the main run has processed from
     /// that one on, or `None` if this run is ending.
     fn wait_for_main_run(&self) -> Option<usize> {
-        let first = self.consumer.next_sequence() - 1;
-        if !self.wait_until(|| self.shared.gate.processed() > first) {
+        let current_entry = self.consumer.next_sequence() - 1;
+        let processed_by_main_run = || self.shared.gate.processed();
+        if !self.wait_until(|| processed_by_main_run() > current_entry) {
             return None;
         }
-        Some((self.shared.gate.processed() - first).max(1) as usize)
+        // The wait has shown that the current entry is processed, so it counts whatever the gate says now.
+        Some((processed_by_main_run() - current_entry).max(1) as usize)
     }
 
     /// Checks the log's notes for a new manifest, skip or list of effects.
     fn follow_notes(&mut self, log: &Stream) -> Result<(), RunError> {
         let ports = &self.handle.ports;
-        // The lock also keeps the supervisor from overwriting `is_unknown_to_leader` from an older list.
+        // Hold this lock during `effects::follow` too. Otherwise the supervisor could overwrite the result
+        // with what it has read from an older list of effects.
         let mut watch = lock(&self.handle.watch);
         watch.follow(log, ports, self.sequencer.cursor.next)?;
         effects::follow(log, ports, &watch.planned, &mut self.effects_version);
@@ -433,10 +444,11 @@ impl<D: Declaration> Feeder<D> {
 
     /// Returns the sequence below which every entry has passed this run's collector.
     fn processed(&self) -> Sequence {
-        // Once this run has become a side run, the gate shows the other run's progress. So read the gate
-        // first, and use that value only if this run still isn't a side run afterwards.
+        // This run may become a side run at any time, and the gate then shows another run's progress. So read
+        // the gate first: if this is no side run afterwards, the gate's value was its own.
         let at_gate = self.shared.gate.processed();
-        self.handle.ports.side_run.processed().unwrap_or(at_gate)
+        let own_if_side_run = self.handle.ports.side_run.processed();
+        own_if_side_run.unwrap_or(at_gate)
     }
 
     /// Waits until a condition on a collector's progress holds. Returns false if the run is ending.
@@ -464,8 +476,9 @@ impl<D: Declaration> Feeder<D> {
         filled
     }
 
-    /// Takes slots and fills them, until an entry fails or the batch has no further one. The slot that was
-    /// taken for that entry becomes a marker. `last_call` is the call at which the effects' batch would end.
+    /// Fills slots with entries, until an entry fails or none is left for this batch. The slot at which it
+    /// stops becomes a marker, and the later slots stay in `slots`. `last_call` tracks the latest call, which
+    /// the caller must mark as the end of the effects' batch.
     #[inline(always)]
     fn fill_with_entries<'s>(
         &mut self,
@@ -508,8 +521,8 @@ impl<D: Declaration> Feeder<D> {
         self.note_slot();
     }
 
-    /// Ends the effects' batch at `last_call` if the slot that was just filled, whose header this is, must
-    /// not belong to that batch. If the slot is a call, it becomes `last_call`.
+    /// Keeps `last_call` at the latest call, and ends the effects' batch early before a skipped call or a
+    /// snapshot. `header` belongs to the slot that was just filled.
     #[inline(always)]
     fn track_effect_batch<'s>(&self, header: &'s mut Header, last_call: &mut Option<&'s mut Header>) {
         if header.is_call() {
@@ -528,8 +541,9 @@ impl<D: Declaration> Feeder<D> {
     /// Makes `replicate` hold back the slot that was just filled, unless its entry is committed.
     #[inline(always)]
     fn note_slot(&mut self) {
-        if self.sequencer.cursor.next > self.replicate.committed {
-            self.replicate.ahead.push_back(self.sequencer.cursor.next - 1);
+        let sequence_of_slot = self.sequencer.cursor.next - 1;
+        if sequence_of_slot >= self.replicate.committed {
+            self.replicate.ahead.push_back(sequence_of_slot);
         }
     }
 
@@ -599,18 +613,21 @@ impl<D: Declaration> Feeder<D> {
     fn note_follow_up(&self, effect: u64, cause: Cause) {
         let Some(index) = self.effect_origins.iter().position(|known| *known == effect) else { return };
         let logged = &mut lock(&self.handle.ports.effects[index].outbox).logged;
-        // Never move back: a side run reads the entry later, and shares the port.
+        // Keep the later cause, because a side run shares this outbox, and reads the same entries again.
         *logged = Some(cause).max(*logged);
     }
 
     /// Fails if the snapshot hash at this sequence shows a divergence. Ignores the hash if divergences are
     /// accepted there, or if this run's snapshot needn't equal the leader's.
     fn verify_snapshot_hash(&self, sequence: Sequence, hash: SnapshotHash) -> Result<(), Failure> {
-        if sequence < self.accepted_below {
+        let accepts_divergence = sequence < self.accepted_below;
+        if accepts_divergence {
             return Ok(());
         }
         let compared_after = lock(&self.handle.watch).first_compared_snapshot();
-        if hash.next <= compared_after {
+        let snapshot_end = hash.next;
+        let may_differ_from_leader = snapshot_end <= compared_after;
+        if may_differ_from_leader {
             return Ok(());
         }
         lock(&self.snapshot_hashes).verify(hash)
@@ -637,8 +654,10 @@ impl<D: Declaration> Feeder<D> {
         if was_snapshotting {
             return 0;
         }
-        // A snapshot without an entry is taken while no call is accepted, so cloning can't pause any.
-        ports.is_snapshot_replayed.set(is_logged && self.prefers_replay_to_clone());
+        // Cloning the states pauses the calls, which a replay avoids. That matters only for a logged
+        // snapshot, because the others are taken while no call is accepted.
+        let uses_replay = is_logged && self.prefers_replay_to_clone();
+        ports.is_snapshot_replayed.set(uses_replay);
         ports.contribute(Part::Begin {
             cursor: self.sequencer.cursor,
             continued: self.sequencer.continued(),

@@ -118,6 +118,7 @@ impl Copies {
     pub(super) fn new(news: News) -> Self {
         let copies = HashMap::new();
         let requests = BTreeMap::new();
+        // Change 1 counts as spread already, because the other nodes assume it in `begin`.
         Self { news, copies, requests, parts_left: MAX_PARTS_PER_ROUND, spread: 1, revision: 0 }
     }
 
@@ -143,8 +144,8 @@ impl Copies {
         self.news.with(|latest| latest.grow(session, last));
     }
 
-    /// Schedules a request if the copy of a node's pipeline list lacks the change `last`. It does so even if
-    /// that number was known before, because an earlier request may have been given up.
+    /// Schedules a request if the copy of a node's pipeline list lacks the change with the number `last`.
+    /// The number needn't be new, because an earlier request for that change may have been given up.
     pub(super) fn request_if_behind(&mut self, session: u64, last: u64, now: Duration) {
         if self.copies.get(&session).is_some_and(|copy| copy.ask().have < last) {
             self.requests.entry(session).or_insert(Request { due: now, tries: 0 });

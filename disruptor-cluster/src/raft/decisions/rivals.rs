@@ -27,7 +27,8 @@ pub(crate) fn find(key: &Key, own: &Standing, others: &[Standing]) -> Option<Riv
 /// Whether the side of `own` must accept no events because of this rival.
 fn prevails_over(rival: &Standing, own: &Standing) -> bool {
     if rival.voters == own.voters {
-        // A stray cluster of the same size must not be able to stop a healthy one, so only small ones stop.
+        // In a tie, this side stops only if it is too small to survive the loss of a server. Otherwise a
+        // stray cluster of the same size could stop a healthy one.
         return own.voters < MIN_VOTERS;
     }
     rival.voters > own.voters
@@ -51,16 +52,17 @@ fn alert_about(rival: &Standing, key: &Key, own: History) -> String {
     }
 }
 
-/// Whether `other` has applied entries in another cluster than that of the history `own`, or leads another
-/// history of the same generation.
+/// Whether `other` competes with the history `own`. It does if it belongs to another cluster and has applied
+/// entries, or if it leads a fork of `own`.
 fn is_rival(other: &Standing, own: History) -> bool {
     let Some(theirs) = other.history else { return false };
-    // Another cluster is a rival even without a leader for this group, because it has other pipelines or
-    // none.
     if theirs.cluster != own.cluster {
+        // Don't require a leader: that cluster has its own pipelines, so it may have none for this group.
         return other.has_applied;
     }
-    other.is_leader && theirs.generation == own.generation && theirs != own
+    // Each recovery begins the next generation, so two recoveries at once fork the history.
+    let is_fork = theirs.generation == own.generation && theirs != own;
+    other.is_leader && is_fork
 }
 
 /// Whether `other` leads the same history with a later vote, while `own` still counts itself as the leader. A

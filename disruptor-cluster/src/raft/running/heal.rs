@@ -123,7 +123,7 @@ impl Healer {
     /// opened again, which carries out the repair.
     pub(crate) async fn await_cure(self, case: Case, replica: Arc<Replica>) {
         let mut attempts = Attempts { replica: &replica, backoff: SEARCH_BACKOFF, started: Instant::now() };
-        // Without a diagnosis, even the checkpoint is gone, and only opening makes a new one.
+        // There is no diagnosis if the checkpoint is gone. Reopen at once then, to get a new checkpoint.
         if let Some(diagnosis) = self.await_diagnosis(&case, &mut attempts).await {
             while self.find_cure(&case, &diagnosis).await.is_none() {
                 attempts.wait().await;
@@ -159,11 +159,14 @@ impl Healer {
         if let Some(cure) = self.find_lossless_cure(case, diagnosis, need).await {
             return Some(cure);
         }
-        // Another replica may soon have written the missing data, so wait a little before giving it up.
-        if is_curable && !diagnosis.checkpoint.is_blank() && case.since.elapsed() < PATIENCE {
+        // Another replica may soon have written the missing data, so wait a little before giving it up. A
+        // blank replica has applied nothing, and so needn't wait.
+        let is_worth_waiting = is_curable && !diagnosis.checkpoint.is_blank();
+        if is_worth_waiting && case.since.elapsed() < PATIENCE {
             return None;
         }
-        // A file that may be torn never gets the last resort, because the stream uses its second copy.
+        // A file that a crash may have torn is one of two copies. The stream uses the other copy, so there is
+        // no reason to give anything up.
         if case.damage.may_be_torn {
             return None;
         }
@@ -279,7 +282,8 @@ impl Healer {
         let mut has_first = false;
         let mut has_last = false;
         for peer in self.endpoint.peers.all() {
-            // Each replica numbers its own dead letters, so a donor must have the same one after the gap.
+            // Each replica numbers its own dead letters. A peer's numbers fit only if both have the same
+            // letter at `end`, right after the gap.
             if diagnosis.part == Part::DeadLetters && !self.has_same_letter(&peer, diagnosis, end).await {
                 continue;
             }

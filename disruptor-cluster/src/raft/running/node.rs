@@ -127,8 +127,9 @@ impl Node {
     /// Applies the committed edits to `registry.folded`, which is this node's copy of the list of pipelines.
     async fn apply_committed_edits(&self) {
         let registry = Arc::clone(&self.registry);
+        // `fold` applies all committed edits anyway. This number only affects what it returns.
         let required_edits = 0;
-        // If the list is closed or unreadable, the copy only lacks the further edits, so ignore the result.
+        // Ignore the result: if the list is closed or unreadable, the copy merely stays behind.
         drop(self.endpoint.world.unblock(move || registry.fold(required_edits)).await);
     }
 }

@@ -45,9 +45,9 @@ impl Origin {
 
     /// Sends a call to the origin, and waits for the encoded reply. Fails if the origin stops leading first.
     ///
-    /// There is no timeout, because a slow link or disk may need any time. But the wait must end somehow:
-    /// pings keep the connection alive even if the origin's disk hangs, and this replica takes nothing from
-    /// the next leader while it waits.
+    /// There is no timeout, because a slow link or disk may need any time. If the origin's disk hangs, pings
+    /// keep the connection alive, so only the check of its leadership ends the wait. Until then, this replica
+    /// takes nothing from the next leader.
     async fn call(&self, call: Call) -> io::Result<Bytes> {
         tokio::select! {
             biased;
@@ -91,10 +91,12 @@ impl Origin {
 
     /// Returns the sequence of the leader's oldest event.
     pub(crate) async fn first_sequence(&self, machine: &Machine) -> io::Result<Sequence> {
-        let first = |_: &Shared, reply| {
-            if let Reply::Events(it, _) = reply { Ok(it.0.first()) } else { Err(unexpected()) }
+        let start_of_page = |_: &Shared, reply| {
+            let Reply::Events(Events(page), _) = reply else { return Err(unexpected()) };
+            Ok(page.first())
         };
-        self.fetch(machine, Fetch::Events(0, FEWEST_BYTES), first).await
+        // If the leader no longer has event 0, the page begins at its oldest event.
+        self.fetch(machine, Fetch::Events(0, FEWEST_BYTES), start_of_page).await
     }
 
     /// Whether the leader's stream continues this replica's, so that the replica can keep its events.
@@ -102,6 +104,7 @@ impl Origin {
         let last = machine.stream.committed() - 1;
         // Wait until the leader has applied all committed events, which a new leader may not have done yet.
         decode_reply(&self.call(Call::ReadIndex).await?)?;
+        // A copy only appends, so it couldn't add older events in front of this replica's.
         if self.has_older_events(machine).await? {
             return Ok(false);
         }
@@ -194,14 +197,14 @@ impl Origin {
         }
     }
 
-    /// Copies events until the stream has those that the leader had at the last request. `oldest` is the
-    /// first event that the leader still has.
+    /// Copies pages of events, until a page reaches the end of the leader's stream. `oldest` is the first
+    /// event that the leader still has.
     async fn copy_events(&self, machine: &Machine, oldest: Sequence) -> io::Result<()> {
         let add = move |machine: &Shared, reply| {
-            let Reply::Events(Events(batch), end) = reply else { return Err(unexpected()) };
-            machine.state().installing = Some(end);
+            let Reply::Events(Events(batch), leader_end) = reply else { return Err(unexpected()) };
+            machine.state().installing = Some(leader_end);
             machine.add_page(&batch, oldest)?;
-            Ok(batch.end() >= end)
+            Ok(batch.end() >= leader_end)
         };
         loop {
             let page = Fetch::Events(machine.stream.committed(), PAGE_BYTES);

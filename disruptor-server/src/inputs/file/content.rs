@@ -138,13 +138,17 @@ fn has_hole(reader: &mut impl BufRead) -> io::Result<bool> {
     Ok(reader.fill_buf()?.starts_with(&[0, 0]))
 }
 
+/// Consumes the zero bytes at the reader's position, and returns how many there were.
 fn skip_zeros(reader: &mut impl BufRead) -> io::Result<u64> {
     let mut skipped = 0;
-    while let zeros @ 1.. = reader.fill_buf()?.iter().take_while(|byte| **byte == 0).count() {
+    loop {
+        let zeros = reader.fill_buf()?.iter().take_while(|byte| **byte == 0).count();
+        if zeros == 0 {
+            return Ok(skipped);
+        }
         reader.consume(zeros);
         skipped += zeros as u64;
     }
-    Ok(skipped)
 }
 
 /// Keeps its own offset, so that several readers can share one open file.

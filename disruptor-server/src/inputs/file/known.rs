@@ -132,11 +132,11 @@ impl Known {
 
     /// Whether `entry`, whose first bytes are `start`, may be a short copy of this content.
     pub(super) fn may_begin_with(&self, start: &[u8], entry: &Entry) -> bool {
-        // The bytes decide if they can. Inodes are weaker evidence, because a cloned disk has the same ones.
         if let Some(begins_alike) = self.has_head(start) {
             return begins_alike;
         }
-        // The same inode suggests that the file was truncated, and isn't a copy.
+        // `start` is too short to tell. The same inode then suggests that the file was truncated, and isn't a
+        // copy. That is only a guess, because a cloned disk has the same inodes.
         let looks_truncated = self.id.is_same(&entry.id);
         !looks_truncated
     }
@@ -150,8 +150,8 @@ impl Known {
         if !self.is_gone {
             return true;
         }
-        // A file that is gone only for a leader that never had it may still be on another server, unless
-        // another file has taken its name.
+        // The file is gone here. With `is_elsewhere`, that is only because a new leader never had it. Another
+        // server may then still have it, unless a different file has taken its name.
         self.is_elsewhere && !self.is_replaced
     }
 
@@ -174,13 +174,17 @@ impl Known {
 
     /// Whether `entry` starts with all the known bytes of this content.
     pub(super) fn is_continued_by(&self, entry: &Entry) -> io::Result<bool> {
-        if self.head_bytes() == 0 || self.has_head(entry.start()?) != Some(true) {
+        let has_same_head = self.head_bytes() > 0 && self.has_head(entry.start()?) == Some(true);
+        if !has_same_head {
             return Ok(false);
         }
         match &self.fingerprint {
             Some(fingerprint) => entry.starts_with(fingerprint),
-            // The first release stored no fingerprint, so only the sizes can be compared.
-            None => Ok(entry.version.size == self.size || entry.fingerprint()?.length >= self.length()),
+            // This program's first release stored no fingerprint, so only check that nothing was cut off.
+            None => {
+                let has_same_size_on_disk = entry.version.size == self.size;
+                Ok(has_same_size_on_disk || entry.fingerprint()?.length >= self.length())
+            }
         }
     }
 
@@ -210,14 +214,16 @@ impl Known {
     fn was_read_by_first_release(&self, entry: &Entry) -> bool {
         // That release stored no fingerprint.
         let is_from_first_release = self.fingerprint.is_none();
-        // For an archive, the size is the only evidence that all of it was read.
+        // `self.size` is the size on disk when the file was last read to its end. For an archive, nothing
+        // else shows that all of it was read.
         let has_same_size = entry.version.size == self.size;
         is_from_first_release && has_same_size && !self.is_invalid
     }
 
     /// Records that the file is present, with the name and the id of `entry`.
     pub(super) fn found_as(&mut self, entry: &Entry) {
-        // A replaced file stays replaced only if it was found through an open handle, under its former name.
+        // `is_replaced` says that another file has taken this file's name. That stays true if `entry` is just
+        // an open handle that still carries the old name.
         let is_only_held_open = self.name == entry.name && entry.is_held();
         if !is_only_held_open {
             self.is_replaced = false;
@@ -286,8 +292,10 @@ impl AllKnown {
     /// Fills in the fields that the first release didn't store. Call this before `published` changes, because
     /// `events` is derived from its stored value.
     pub(super) fn migrate(&mut self) {
-        for known in self.files.iter_mut().filter(|known| known.origin.is_empty()) {
+        let from_first_release = self.files.iter_mut().filter(|known| known.origin.is_empty());
+        for known in from_first_release {
             known.origin.clone_from(&known.name);
+            // A format such as CSV has no offset, so only `size` shows that the file was read to its end.
             let was_read_without_offset = known.offset == 0 && known.size > 0 && !known.is_invalid;
             if was_read_without_offset {
                 known.replay = known.size;

@@ -125,8 +125,8 @@ impl<'a, D: Declaration> Writer<'a, D> {
     /// Waits until the receipt's entry has passed the collector, the last stage. Fails if the entry is lost.
     fn wait_for(&self, receipt: &Receipt) -> Result<(), CallError> {
         self.poll(|| {
-            // Read the progress first. The checks below then prove that it refers to this entry, and not to
-            // another with the same sequence.
+            // Read the progress before the two checks below. Otherwise another entry could take this sequence
+            // after the checks, and be mistaken for this one.
             let is_processed = self.shared.gate.processed() > receipt.sequence();
             // After a disk failure, another entry may have this sequence.
             if receipt.is_lost() {
@@ -156,9 +156,9 @@ impl<'a, D: Declaration> Writer<'a, D> {
 /// Keeps the messages and the other entries of channels out of the service's log for up to `MAX_HOLD`. Waits
 /// for at most half of that time until the entries that are already in the log are processed.
 ///
-/// A backup calls this for all services, and then reads where each log ends. If no log gets an entry of a
-/// channel meanwhile, every copied message or delivery was committed before any of the ends was read. So the
-/// backup also has the entry that caused it in the other service's log.
+/// A backup must not have a message or a delivery without its cause in the other service's log. So it holds
+/// all services, and only then reads where each log ends. If the holds last, every copied message or
+/// delivery was committed before the first end was read, and so was its cause.
 pub(crate) fn hold<D: Declaration>(shared: &Shared<D>, log: &Stream) {
     shared.gate.hold_channels(Some(Instant::now() + MAX_HOLD));
     let end = log.next_sequence();

@@ -14,9 +14,9 @@ struct Obstacle {
 }
 
 impl Follower {
-    /// Shows in the input's status what keeps files from being read, and sets the input's state: waiting if a
-    /// problem blocks the whole input, and otherwise running. Under `disruptor run`, a blocking problem is
-    /// returned as an error instead, and without one the input has ended.
+    /// Shows in the input's status what keeps files from being read, and sets the input's state. On a server,
+    /// the input waits if a problem blocks it, and otherwise runs. Under `disruptor run` (`is_local`), it
+    /// fails if a problem blocks it, and otherwise ends.
     pub(super) fn report(&self, scan: &Scan) -> Result<(), Stop> {
         let progress = &self.feed.progress;
         let obstacles = self.obstacles(scan);
@@ -77,13 +77,14 @@ impl Follower {
         }
     }
 
-    /// Blocks the input if its only file is missing, either under `disruptor run`, or although the former
-    /// leader has read the file.
+    /// Blocks the input if its only file is missing, in two cases: under `disruptor run` (`is_local`), and if
+    /// the former leader has read the file.
     fn add_missing_single_file(&self, all: &mut Vec<Obstacle>, scan: &Scan, path: &Path) {
         if self.is_local && scan.entries.is_empty() && !path.exists() {
             let reason = format!("cannot read {}: there is no such file", path.display());
             all.push(Obstacle { reason, is_blocking: true });
         }
+        // `obstacles` has already reported a file that ends before what another server has read.
         let is_reported_as_short = !scan.matches.short.is_empty();
         if !is_reported_as_short && self.lacks_inherited(path) {
             let cause = "is missing or empty on this server, but the former leader has read it";
