@@ -134,16 +134,17 @@ impl<'a> Message<'a> {
 
     /// Returns a hash of the publisher's fields and payload, without the id and the time. It is never stored.
     pub(crate) fn digest(&self) -> u64 {
-        // A content type alone doesn't count. Earlier releases didn't store it, and a request that is retried
-        // after an upgrade must still match its events.
+        // Leave out the attributes if the only one is the content type. Earlier releases didn't store that,
+        // and a request that is retried after an upgrade must still match its events.
         let has_other_attribute =
             |encoded: &&str| attributes::pairs(encoded).any(|(name, _)| name != Attributes::CONTENT_TYPE);
         let counted_attributes = self.attributes.filter(has_other_attribute);
         let texts = [self.key, self.kind, self.correlation, self.causation, counted_attributes];
         let mut digest = XxHash64::oneshot(0, self.payload);
-        for (field, text) in (1..).zip(texts) {
+        // Each hash seeds the next. Adding the field's number tells apart equal texts in different fields.
+        for (field_number, text) in (1..).zip(texts) {
             if let Some(text) = text {
-                digest = XxHash64::oneshot(digest.wrapping_add(field), text.as_bytes());
+                digest = XxHash64::oneshot(digest.wrapping_add(field_number), text.as_bytes());
             }
         }
         digest
@@ -230,6 +231,7 @@ impl<'a> Message<'a> {
     /// Returns the envelope's byte of flags.
     #[inline(always)]
     fn flags(&self) -> u8 {
+        // The attributes are stored in the field of the correlation id.
         flag_if(self.key.is_some(), KEY)
             | flag_if(self.id.is_some(), ID)
             | flag_if(self.kind.is_some(), KIND)
@@ -384,11 +386,12 @@ impl<'a> Event<'a> {
     #[must_use]
     #[inline]
     pub fn only_version(&self) -> Option<u32> {
-        let version = self.stored[PLAIN_BYTES..].first_chunk()?;
-        if self.stored[1] != EVENT_VERSION {
+        let first_field = self.stored[PLAIN_BYTES..].first_chunk()?;
+        let flags = self.stored[1];
+        if flags != EVENT_VERSION {
             return None;
         }
-        Some(u32::from_le_bytes(*version))
+        Some(u32::from_le_bytes(*first_field))
     }
 
     /// Returns the correlation id, such as the id of a request.
@@ -443,6 +446,7 @@ impl<'a> Event<'a> {
     /// Returns the time of a stored event in nanoseconds, or `None` for a timer.
     #[inline]
     pub(crate) fn time_of(stored: &[u8]) -> Option<u64> {
+        // The time follows two bytes: the format's version, and the flags.
         let time = stored.get(2..)?.first_chunk()?;
         if Self::is_timer(stored) {
             return None;

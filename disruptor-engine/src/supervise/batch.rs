@@ -55,6 +55,7 @@ impl<T: Task> Supervisor<T> {
         match cause {
             StopCause::Removed { first } => self.expire(first)?,
             StopCause::End if is_empty => return Ok(false),
+            // The task has deferred the very first event, so there is nothing to finish.
             StopCause::Deferred if is_empty => self.progress.end_batch(),
             StopCause::End | StopCause::Deferred => {
                 self.finish_batch(tally)?;
@@ -136,7 +137,9 @@ impl<T: Task> Supervisor<T> {
     fn end_of_batch(&self) -> Sequence {
         let begin = self.batch.begin;
         let mut end = begin + MAX_READ_EVENTS;
-        for border in [self.handled.position, self.isolated.start] {
+        let end_of_replay = self.handled.position;
+        let start_of_single_retries = self.isolated.start;
+        for border in [end_of_replay, start_of_single_retries] {
             if border > begin {
                 end = end.min(border);
             }
@@ -155,6 +158,7 @@ impl<T: Task> Supervisor<T> {
         }
         match taken {
             Taken::Passed => tally.counts.passed += 1,
+            // A skipped event wasn't meant for this task, so it doesn't count as withheld by the task.
             Taken::Skipped => tally.counts.filtered += 1,
             Taken::Filtered => {
                 tally.counts.filtered += 1;
@@ -262,10 +266,10 @@ impl<T: Task> Supervisor<T> {
     pub(super) fn take(&mut self, sequence: Sequence, is_replay: bool) -> Result<Taken, Failure> {
         let event = self.consumer.current().map_err(|error| Failure::Halt(error.to_string()))?;
         self.progress.begin_message(sequence);
-        // If the task fails now, the event is blamed directly only if it is the first that the batch takes.
-        // Otherwise it is first retried in a batch of its own.
+        // Record which event to blame, in case the task fails now.
         self.batch.suspect = match self.batch.taken {
             0 => Suspect::Event(sequence),
+            // Earlier events of the batch may be the cause, so this one is first retried alone.
             _ => Suspect::Among(sequence..sequence + 1),
         };
         let taken = self.task.take(event, is_replay)?;

@@ -126,21 +126,23 @@ fn to_page(lines: &[u8]) -> Bytes {
     br#"{"letters":["#.iter().copied().chain(letters).chain(*b"]}\n").collect()
 }
 
+/// Reads the pipeline's dead letters that the query selects, as lines of JSON.
 fn read(hosted: &Hosted, query: &DeadQuery) -> Result<Bytes, ApiError> {
     let Some(letters) = dead_letters(hosted.pipeline.stream())? else { return Ok(Bytes::new()) };
-    let lines = hosted.settled.read(&letters, |settled| write_all(&letters, settled, query));
-    Ok(lines.map_err(unreadable)??.freeze())
+    let write_lines = |settled: &Known| write_all(&letters, settled, query);
+    let lines_or_error = hosted.settled.read(&letters, write_lines).map_err(unreadable)?;
+    Ok(lines_or_error?.freeze())
 }
 
 /// Returns the dead letters that the query selects, as lines of JSON.
 fn write_all(letters: &DeadLetters, settled: &Known, query: &DeadQuery) -> Result<BytesMut, ApiError> {
-    let is_bare = false;
+    let writes_only_data = false;
     let mut listing = Listing {
         query,
         settled,
         remaining: query.limit.map_or(MAX_LETTERS, |limit| limit.0.min(MAX_LETTERS)),
         lines: BytesMut::new(),
-        writer: Writer::new(Frame::Nothing, is_bare),
+        writer: Writer::new(Frame::Nothing, writes_only_data),
     };
     if query.newest {
         listing.add_newest_first(letters)?;
@@ -161,12 +163,16 @@ struct Listing<'a> {
 }
 
 impl Listing<'_> {
+    /// Appends the selected dead letters, oldest first, until the response is full.
     fn add_oldest_first(&mut self, letters: &DeadLetters) -> Result<(), ApiError> {
         let from = self.query.from.map_or(0, |from| from.0 as Sequence);
         if let Some(first) = self.first_candidate(from)
             && let Some(last) = self.last_candidate(Sequence::MAX)
         {
-            letters.read_while(first, |letter| self.add(letter) && letter.number < last)?;
+            letters.read_while(first, |letter| {
+                let has_room = self.add(letter);
+                has_room && letter.number < last
+            })?;
         }
         Ok(())
     }
@@ -213,8 +219,8 @@ impl Listing<'_> {
         Ok(true)
     }
 
-    /// Returns the lowest number, `from` or above, that is worth reading. Unless the query has `done`, only
-    /// unsettled dead letters are.
+    /// Returns the lowest number, `from` or above, that the response may include. Dead letters that were
+    /// resent or dismissed are included only with `query.done`.
     fn first_candidate(&self, from: Sequence) -> Option<Sequence> {
         if self.query.done { Some(from) } else { self.settled.open_numbers().range(from..).next().copied() }
     }
@@ -265,10 +271,11 @@ impl Named {
     /// there is no such dead letter.
     fn find(hosted: &Hosted, number: Sequence) -> Result<Self, ApiError> {
         let letters = dead_letters(hosted.pipeline.stream())?.ok_or_else(|| unknown(number))?;
-        let read =
+        let look_up =
             |settled: &Known| letters.get(number, |letter| Self::new(&letters, number, letter, settled));
-        let lookup = hosted.settled.read(&letters, read).map_err(unreadable)?;
-        lookup?.ok_or_else(|| unknown(number))
+        let looked_up = hosted.settled.read(&letters, look_up).map_err(unreadable)?;
+        let named: Option<Self> = looked_up?;
+        named.ok_or_else(|| unknown(number))
     }
 
     fn new(letters: &DeadLetters, number: Sequence, letter: &DeadLetter<'_>, settled: &Known) -> Self {
@@ -353,17 +360,18 @@ impl Named {
     /// Returns the sequence of the resend that `settlement` records, unless the resent event is lost.
     fn earlier_resend(&self, stream: &Stream, settlement: Option<Settlement>) -> Option<Sequence> {
         let sequence = self.earlier_resend_or_retry(stream, settlement)?;
-        // A retry may have come to nothing, for example in a rewind, so it doesn't rule out a resend.
+        // A retry in a group doesn't count, because the group may have dropped it, for example in a rewind.
         if self.is_retry(sequence) { None } else { Some(sequence) }
     }
 
-    /// Returns the sequence of the resend or retry that `settlement` records, unless it is a resend whose
-    /// event is lost.
+    /// Returns the sequence under which the event was sent again, according to `settlement`. A resend
+    /// publishes a new event, and counts only if that event isn't lost. A retry in a group always counts.
     fn earlier_resend_or_retry(&self, stream: &Stream, settlement: Option<Settlement>) -> Option<Sequence> {
         let Some(Settlement::Sent(sequence)) = settlement else { return None };
-        // A retry publishes nothing that could be lost.
-        let is_lost = !self.is_retry(sequence) && self.is_resend_lost(stream, sequence);
-        if is_lost { None } else { Some(sequence) }
+        if self.is_retry(sequence) {
+            return Some(sequence);
+        }
+        if self.is_resend_lost(stream, sequence) { None } else { Some(sequence) }
     }
 
     /// Whether sending the event again under this sequence was a retry. A retry keeps the event's sequence,
@@ -389,7 +397,10 @@ impl Named {
         if !id.starts_with("dead/") {
             return false;
         }
-        let Some((_, ending)) = id.rsplit_once("/event-") else { return true };
+        let Some((_, ending)) = id.rsplit_once("/event-") else {
+            // Such an old id doesn't name its event, so it may belong to this one.
+            return true;
+        };
         let sequence = ending.split_once('@').map_or(ending, |(sequence, _time)| sequence);
         sequence.parse::<Sequence>() == Ok(self.event.sequence)
     }
@@ -495,14 +506,14 @@ pub(super) async fn retry(
 ) -> Result<Response, ApiError> {
     let hosted = find_writable(&app, &pipeline)?;
     expect_empty(&body, "no body, or resend the dead letter to change its data")?;
-    let reopen = move |hosted: &Hosted| {
+    let retry_once = move |hosted: &Hosted| {
         let named = Named::find(hosted, number)?;
         let response = named.retry_once(hosted.pipeline.stream())?;
         Ok((named, response))
     };
-    let (named, response) = change(&app, Arc::clone(&hosted), reopen).await?;
-    // The dead letter is settled only now that the group's change is replicated, so a failover can't lose the
-    // event.
+    let (named, response) = change(&app, Arc::clone(&hosted), retry_once).await?;
+    // `change` has waited until the retry is replicated. If the dead letter were settled before that, a
+    // failover could keep the settlement and lose the retry.
     let Published { sequence, duplicate, .. } = response;
     let settle = move || {
         if !duplicate {

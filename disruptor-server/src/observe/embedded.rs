@@ -77,6 +77,7 @@ impl Embedded {
         let engines = self.engines.iter().map(|(_, engine)| Arc::clone(engine) as Arc<dyn Source>);
         let monitors = self.monitors.iter().map(|(_, monitor)| Arc::clone(monitor) as Arc<dyn Source>);
         let unique = |name: &String| format!("{name}{}", if is_served(name) { CLASH_SUFFIX } else { "" });
+        // `names` has the same order: first the engines, then the monitors.
         self.names().map(unique).zip(engines.chain(monitors)).collect()
     }
 

@@ -45,9 +45,8 @@ impl Pipeline {
         }
     }
 
-    /// Tries again to start the stages that couldn't be started, as on a full disk. If the note says that an
-    /// operator has stopped the stages, this stops them instead, which ends the retries. A stage that has
-    /// started needs no help, because its supervisor retries its failures.
+    /// Tries again to start the stages that couldn't be started, as on a full disk. Once a stage has started,
+    /// its supervisor retries its failures.
     pub(crate) fn retry_failed_starts(&self) {
         if !self.stages.any_awaits_retry() {
             return;
@@ -55,6 +54,7 @@ impl Pipeline {
         // An operator's command may hold the lock for long, and the next round comes soon.
         let Ok(_switch) = self.switch.try_lock() else { return };
         match self.read_stop_note() {
+            // An operator has stopped the stages. Stopping them here ends the retries.
             Ok(true) => drop(self.stages.stop(Duration::ZERO)),
             Ok(false) => self.stages.retry_starts(&self.stream),
             // The stages' status names this error already.

@@ -207,6 +207,7 @@ impl ServiceHost {
                 ));
                 logged.clone_from(&failure.reason);
             }
+            // The service works again, so the same failure counts as new if it returns.
             None if status.phase == ServicePhase::Live => logged.clear(),
             _ => {}
         }
@@ -224,6 +225,7 @@ struct StageFigures<'a> {
 impl<'a> StageFigures<'a> {
     fn new(status: &'a Status, in_ring: &'a [StageSnapshot], infos: &[StageInfo]) -> Self {
         let is_effect = |name: &str| infos.iter().any(|it| it.name == name && it.kind == StageKind::Effect);
+        // `slowest_cursor` must correspond to `status.processed`, which doesn't wait for effects.
         let cursors = in_ring.iter().filter(|it| !is_effect(&it.stage)).map(|it| it.cursor);
         Self { status, in_ring, slowest_cursor: cursors.min().unwrap_or(0) }
     }
@@ -251,16 +253,18 @@ impl<'a> StageFigures<'a> {
     /// Returns a stage's position in the log. Queries also occupy slots of the ring, so the position of a
     /// busy stage is approximate.
     fn position(&self, name: &str) -> u64 {
-        // The ring counts its own slots, not log sequences, so only the distance between two cursors is of
-        // use.
+        // A cursor counts slots of the ring, not sequences of the log. But `slowest_cursor` is known to be at
+        // `status.processed` in the log, so add this stage's distance from that cursor.
+        let slowest_position = self.status.processed;
         let slots_ahead = self.snapshot_of(name).map_or(0, |it| it.cursor - self.slowest_cursor);
-        (self.status.processed + slots_ahead).max(0).unsigned_abs().min(self.committed())
+        let position = (slowest_position + slots_ahead).max(0).unsigned_abs();
+        position.min(self.committed())
     }
 
-    /// Returns the position that all the stages named in `after` have reached.
+    /// Returns the lowest position of the stages named in `after`, whose statuses are among `earlier`.
     fn upstream_position(&self, after: &[String], earlier: &[StageStatus]) -> u64 {
         let positions = earlier.iter().filter(|it| after.contains(&it.name)).map(|it| it.position);
-        // Entries that aren't committed count as waiting for `replicate` alone.
+        // Stop at the committed end, so that uncommitted entries show as waiting only at `replicate`.
         positions.fold(self.committed(), u64::min)
     }
 

@@ -112,8 +112,10 @@ fn read_authorities(paths: &[PathBuf], problems: &mut Vec<Problem>) -> Vec<Certi
     authorities
 }
 
-/// Whether `path` is absolute, has no `..`, and lies in one of the allowed directories. Symlinks could escape
-/// such a directory, so this also checks the real path of the first of `ancestors` that exists.
+/// Whether `path` is absolute, has no `..`, and lies in one of the allowed `directories`.
+///
+/// `ancestors` go upwards from `path`, or from its directory. The first one that exists is checked with its
+/// symlinks resolved, because a symlink could lead out of an allowed directory.
 pub(crate) fn is_below_any<'a>(
     path: &Path,
     mut ancestors: impl Iterator<Item = &'a Path>,
@@ -131,8 +133,10 @@ fn is_below(path: &Path, real_ancestor: &Path, allowed: &Path) -> bool {
         return false;
     }
     match allowed.canonicalize() {
-        // The operator has named this very path. If it is an input's file, the ancestor is its directory.
+        // The operator has allowed exactly this path. For an input's file, `real_ancestor` is the file's
+        // directory, and so lies above `allowed`.
         Ok(real_allowed) if path == allowed => real_allowed.starts_with(real_ancestor),
+        // The usual case: no symlink may lead out of the allowed directory.
         Ok(real_allowed) => real_ancestor.starts_with(real_allowed),
         // The allowed directory doesn't exist yet, so the existing ancestor lies above it.
         Err(_) => allowed.starts_with(real_ancestor),

@@ -235,7 +235,8 @@ impl Snapshot {
         Some(snapshot)
     }
 
-    /// Fills in the parts that follow the states. The bytes may end before each of them.
+    /// Fills in the four parts that may follow the states: the manifest with the samples, the clients, the
+    /// sessions and the channels. The bytes may end before each part. Returns `None` if a part is malformed.
     fn decode_optional_parts(&mut self, mut fields: Fields<'_>) -> Option<()> {
         if !fields.0.is_empty() {
             self.manifest = Some(Manifest::decode(fields.bytes()?).ok()?);
@@ -247,6 +248,7 @@ impl Snapshot {
             self.clients = fields.bytes()?.to_vec();
         }
         if !fields.0.is_empty() {
+            // The sessions' part begins with the identity that the log's next entry may continue.
             self.continued.caller = Caller::parse(&decode_text(&mut fields)?);
             self.continued.session = match fields.u64()? {
                 NO_SESSION => None,

@@ -116,7 +116,7 @@ impl Node {
 
     /// Waits until this node's replica of the list of pipelines has joined its group, or has left already.
     async fn wait_until_joined(&self) {
-        // Waiting for the list is enough, because the pipelines drop an absent voter once the list has.
+        // The pipelines' groups need no wait: once the list has removed an absent voter, they remove it too.
         let has_joined = || self.replica(&Key::REGISTRY).is_ok_and(|list| list.has_joined());
         let has_left = || self.site(&Key::REGISTRY).is_err();
         while !has_left() && !has_joined() {
@@ -126,14 +126,15 @@ impl Node {
 
     /// Fails if this node is still joining, or if a group would have no majority without it.
     pub(crate) async fn check_leave(&self) -> io::Result<()> {
-        // Until this node has joined, its emptied or replaced disk may still be a voter. That vote would stay
-        // behind, because a replica gives up only its own.
+        // Until this node has joined, the replica of its former disk may still be a voter. Leaving removes
+        // only the current replica, so that voter would stay in the group.
         timeout(LEADER_TIMEOUT, self.wait_until_joined()).await.map_err(|_| io::Error::other(NOT_JOINED))?;
         let deadline = Instant::now() + LEADER_TIMEOUT;
         loop {
             let leaving = self.find_leaving().await;
             let Err(no_majority) = self.check_groups(&leaving).await else { return Ok(()) };
-            // Don't wait for another server's leave to end, because that would let both servers go.
+            // If another server may be leaving too, fail at once. After its leave, a retry could pass, and
+            // both servers would go.
             if !leaving.is_empty() {
                 return Err(no_majority);
             }
@@ -168,6 +169,6 @@ impl Node {
 async fn says_it_stays(peer: &Peer) -> bool {
     let reply = timeout(LEADER_TIMEOUT, peer.link.call(&Request::IsLeaving).raw()).await;
     let Ok(Ok(reply)) = reply else { return false };
-    // A peer says no by refusing the request. An earlier release refuses it too, and so counts as staying.
+    // A peer that stays refuses `IsLeaving`. So does an earlier release, which therefore counts as staying.
     decode_reply(&reply).is_err()
 }

@@ -130,9 +130,12 @@ impl Replica {
     /// Returns the vote under which this replica is Raft's leader. Returns `None` if the replica doesn't
     /// lead, or is about to close.
     pub(crate) fn leading(&self) -> Option<Ballot> {
-        let leads = self.raft.is_leader() && self.is_serving.borrow().is_some();
+        // `is_serving` becomes `None` when the replica is about to close.
+        let is_open_leader = self.raft.is_leader() && self.is_serving.borrow().is_some();
         let vote = self.vote();
-        (leads && vote.is_won && vote.leader == self.id).then_some(vote)
+        // The vote is read separately from openraft's role, so the two may disagree.
+        let has_won_vote = vote.is_won && vote.leader == self.id;
+        (is_open_leader && has_won_vote).then_some(vote)
     }
 
     /// Returns the latest members, which count even before they are committed.
@@ -158,9 +161,9 @@ impl Replica {
 
     /// Whether the replica must stay out of Raft, because its disk may be a copy that lacks votes or entries.
     pub(crate) fn is_in_doubt(&self) -> bool {
-        let has_new_disk_id = self.disk != self.endpoint.identity.id();
-        if has_new_disk_id {
-            // This run is about to end, and the replica's id may really belong to the original disk.
+        let disk_id_changed_since_opening = self.disk != self.endpoint.identity.id();
+        if disk_id_changed_since_opening {
+            // The replica is about to close. Until then, it has an id that may belong to the original disk.
             return true;
         }
         // A sole voter is exempt, because no other replica relies on it.
@@ -187,8 +190,9 @@ impl Replica {
         let log = self.summarize_log();
         let committed = self.machine.stream.committed();
         let has_applied = self.machine.state().applied.last.is_some();
-        // A voter whose removal isn't committed may be the only one that can win.
-        let was_voter = self.committed_members().is_voter(self.id);
+        // A replica counts as a voter until its removal is committed, because it may be the only one that can
+        // win an election.
+        let is_committed_voter = self.committed_members().is_voter(self.id);
         let is_ready = self.report.borrow().is_ready;
         let is_following = matches!(*self.following.borrow(), Following::Leader { .. });
         Standing {
@@ -203,7 +207,7 @@ impl Replica {
             end: log.end.max(committed),
             is_leader: self.leading().is_some(),
             is_following,
-            is_voter: was_voter || self.members().is_voter(self.id),
+            is_voter: is_committed_voter || self.members().is_voter(self.id),
             voters: self.members().voting().count(),
             is_ready,
             is_in_doubt: self.is_in_doubt(),
@@ -216,8 +220,8 @@ impl Replica {
         let log = self.machine.log.state();
         let mut last = log.last();
         let mut end = log.events_end();
-        // Until the replica has joined a history, a recovery can use the events that were salvaged from the
-        // logs of its former ids. So they count in place of what its own log lacks.
+        // A replica without a history may hold events that were salvaged from its earlier logs. A recovery
+        // can use those events, so report their end if the current log has none.
         if log.history.is_none()
             && let Some(salvaged) = self.salvaged
         {

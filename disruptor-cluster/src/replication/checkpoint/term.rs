@@ -70,7 +70,8 @@ pub(crate) struct Term {
 }
 
 impl Term {
-    /// Whether a replica with this history and last record may accept the term before a majority has.
+    /// Whether a replica with this history and last record may accept the term, while no majority has
+    /// accepted it yet. The replica must not be ahead of where the leader was at its election.
     pub(crate) fn admits(&self, history: History, record: u64) -> bool {
         // With too few voters for a quorum, the log alone decides who leads.
         if self.voters.len() < MIN_QUORUM_VOTERS {
@@ -79,7 +80,7 @@ impl Term {
         // An earlier version doesn't report the leader's last record, so then only the histories count.
         let leader_record = self.basis_record.unwrap_or(u64::MAX);
         let leader_when_elected = (self.basis, leader_record);
-        // The replica must not be ahead of that. The records matter only if the histories are equal.
+        // The records matter only if the histories are equal.
         (history, record) <= leader_when_elected
     }
 }
@@ -115,11 +116,13 @@ pub(crate) struct Divergence {
 impl Divergence {
     /// Whether the term with this ballot ends the divergence, because an operator has resolved the stream.
     pub(crate) fn is_resolved_by(&self, ballot: Ballot) -> bool {
+        // A ballot's `generation` is the epoch of the last resolve that it knows of.
         let epoch_of_resolve = ballot.generation;
-        // The resolve must be later than the start of the diverged replica's last term, and than any resolve
-        // that this term knew of. The operator of an earlier resolve didn't know about that replica's events.
         let diverged_term = self.ballot;
-        epoch_of_resolve > diverged_term.epoch && epoch_of_resolve > diverged_term.generation
+        let is_new_resolve = epoch_of_resolve > diverged_term.generation;
+        // An operator who resolved before the diverged term began didn't know about that term's events.
+        let is_after_term_began = epoch_of_resolve > diverged_term.epoch;
+        is_new_resolve && is_after_term_began
     }
 
     pub(crate) fn error(&self, pipeline: &str) -> Error {

@@ -173,17 +173,14 @@ impl Entry {
         self.cache.fingerprint.get_or_init(|| to_cache).clone().map_err(io::Error::other)
     }
 
-    /// Whether the file's content, as it is now, begins with the bytes that `fingerprint` identifies.
-    pub(super) fn starts_with(&self, fingerprint: &Fingerprint) -> io::Result<bool> {
+    /// Whether the file's content, as it is now, begins with the bytes that `prefix` identifies.
+    pub(super) fn starts_with(&self, prefix: &Fingerprint) -> io::Result<bool> {
         let content = self.open()?;
         match self.cache.fingerprint.get() {
-            // If a compressed file's content is no longer than the fingerprinted bytes, it can begin with
-            // them only by being equal to them. Comparing the fingerprints saves decompressing the file
-            // again.
-            Some(Ok(own)) if content.is_compressed && own.length <= fingerprint.length => {
-                Ok(own == fingerprint)
-            }
-            _ => content.starts_with(fingerprint),
+            // A shortcut that saves decompressing the file: content that isn't longer than the wanted prefix
+            // matches only if it equals that prefix.
+            Some(Ok(whole)) if content.is_compressed && whole.length <= prefix.length => Ok(whole == prefix),
+            _ => content.starts_with(prefix),
         }
     }
 

@@ -27,27 +27,28 @@ struct Steps {
 }
 
 impl Steps {
+    /// Converts a series to its stored form. Each run becomes its length, and then its point if it has one.
     fn new(series: &Series) -> Self {
-        let run = |run: &Run| {
+        let to_numbers = |run: &Run| {
             let mut numbers = vec![run.length as f32];
             if let Some(Point { rate, backlog, p50, p99, failed }) = run.point {
                 numbers.extend([rate, backlog, p50, p99, failed]);
             }
             numbers
         };
-        Self { end: series.end(), runs: series.runs().map(run).collect() }
+        Self { end: series.end(), runs: series.runs().map(to_numbers).collect() }
     }
 
     /// Converts the stored runs back to a series of at most `most` points.
     fn read(&self, most: u64) -> Series {
-        let run = |numbers: &Vec<f32>| {
+        let to_run = |numbers: &Vec<f32>| {
             let point = match numbers[..] {
-                [_, rate, backlog, p50, p99, failed] => Some(Point { rate, backlog, p50, p99, failed }),
+                [_length, rate, backlog, p50, p99, failed] => Some(Point { rate, backlog, p50, p99, failed }),
                 _ => None,
             };
             Run { point, length: numbers.first().map_or(0, |length| *length as u64) }
         };
-        Series::restore(self.end, self.runs.iter().map(run), most)
+        Series::restore(self.end, self.runs.iter().map(to_run), most)
     }
 }
 

@@ -150,8 +150,8 @@ impl Program {
         })
     }
 
-    /// Waits up to `limit` for the program to read its input, and discards its banner, which is whatever it
-    /// writes before that. `is_final` is true if `limit` is the longest that it should need to start.
+    /// Waits up to `limit` for the program to start reading its input. Whatever it writes before that is its
+    /// banner, and is discarded. `is_final` means that the program should have started within `limit`.
     pub(super) fn skip_banner(&mut self, limit: Duration, is_final: bool) -> Result<(), Trouble> {
         let deadline = Instant::now() + limit;
         loop {
@@ -164,8 +164,7 @@ impl Program {
                 break;
             }
         }
-        // If the program may need more time, extra lines in the first batch may be a late banner, and don't
-        // count against the events.
+        // A program that is still starting may write its banner during the first batch.
         let was_seen_reading = self.reader.is_some();
         self.may_be_starting = !was_seen_reading && !is_final;
         Ok(())
@@ -181,21 +180,20 @@ impl Program {
     /// Fails if the program has written anything since its last responses.
     pub(super) fn check_quiet(&mut self) -> Result<(), Trouble> {
         self.read()?;
-        let may_be_old = true;
-        if self.answers.is_empty() { Ok(()) } else { Err(self.surplus(may_be_old)) }
+        let may_be_from_earlier_batch = true;
+        if self.answers.is_empty() { Ok(()) } else { Err(self.surplus(may_be_from_earlier_batch)) }
     }
 
-    /// Returns the trouble for a program that has written more lines than it received. `may_be_old` means
-    /// that one of the lines may be the response to an earlier event, so the current events aren't blamed.
-    /// They aren't blamed either if the lines may be the banner of a program that was still starting.
-    fn surplus(&self, may_be_old: bool) -> Trouble {
+    /// Returns the trouble for a program that has written more lines than it received. The current events are
+    /// blamed, unless the extra line may belong to an earlier batch, or may be a late banner.
+    fn surplus(&self, may_be_from_earlier_batch: bool) -> Trouble {
         let name = &self.name;
         let output = quote(&self.answers);
         let reason = format!(
             "the program `{name}` was stopped: it wrote more lines than it received, including {output}; \
              only responses may go to its standard output"
         );
-        if may_be_old {
+        if may_be_from_earlier_batch {
             let reason = format!("{reason}. Earlier responses may have been matched to the wrong events");
             // Log the error, because it would otherwise be lost: no dead letter records it, and the stage's
             // next error overwrites it in the status.
@@ -216,12 +214,14 @@ impl Program {
     /// Waits until the program blocks on its input, writes output or exits, but not beyond the deadline.
     fn settle(&mut self, deadline: Instant) -> Result<(), Trouble> {
         for round in 0_u32.. {
-            // Check this before the read, which then finds the output of an idle program ready.
+            // Check this before the read. Otherwise the program could write and go idle between the two, and
+            // its output would be missed.
             let was_idle = self.is_idle();
             let arrival = self.read()?;
             if was_idle || arrival != Arrival::Nothing {
                 break;
             }
+            // With a known reading thread, the wait usually lasts only microseconds, so don't sleep at first.
             if self.reader.is_some() && round < YIELDING_ROUNDS {
                 thread::yield_now();
                 continue;
@@ -244,7 +244,8 @@ impl Program {
 
     /// Whether the known [`Reader`] shows that the program has handled all of its input.
     fn is_idle(&self) -> bool {
-        // The order matters: the thread must be blocked after the pipe was found empty.
+        // Check the pipe first. Otherwise the thread could take the last input between the two checks, and
+        // would seem idle while it handles that input.
         self.unread() == 0 && self.reader.as_ref().is_some_and(Reader::is_reading)
     }
 
@@ -257,10 +258,13 @@ impl Program {
 
     /// Waits a few milliseconds for output. Returns false, without waiting, if the deadline has passed.
     fn back_off(&self, round: u32, deadline: Instant) -> Result<bool, Trouble> {
-        // No pipe signals that the program has blocked, so the caller must look again after a growing delay.
-        let delay = Duration::from_millis(u64::from(round % YIELDING_ROUNDS).clamp(1, 20));
+        // No pipe signals that the program has blocked, so the caller must poll. The delay grows by 1 ms in
+        // each round, and starts over every `YIELDING_ROUNDS`, so it is short right after the yielding.
+        let millis = u64::from(round % YIELDING_ROUNDS).clamp(1, 20);
+        let delay = Duration::from_millis(millis);
         let has_input = false;
         let has_waited = self.wait(has_input, deadline.min(Instant::now() + delay))?;
+        // `wait` also returns false if only the short delay had passed.
         Ok(has_waited || Instant::now() < deadline)
     }
 
@@ -278,18 +282,22 @@ impl Program {
         count: usize,
         timeout: Duration,
     ) -> Result<Vec<Vec<u8>>, Trouble> {
+        // Output before the batch is a stray line, unless it may be a late banner.
         if !self.may_be_starting {
             self.check_quiet()?;
         }
-        // Without a reader, a stray line of an earlier batch may have gone unnoticed.
-        let may_be_old = self.reader.is_none() && self.written_bytes > 0;
+        let had_earlier_batch = self.written_bytes > 0;
+        // If no `Reader` shows when the program is done, an earlier batch's stray line may arrive only now.
+        let may_be_from_earlier_batch = had_earlier_batch && self.reader.is_none();
         self.earlier_bytes = self.written_bytes;
         let sent_bytes = self.exchange(lines, count, timeout)?;
         let intake = self.intake(lines, sent_bytes);
-        let Some(answers) = self.split_answers(count) else { return Err(self.surplus(may_be_old)) };
+        let Some(answers) = self.split_answers(count) else {
+            return Err(self.surplus(may_be_from_earlier_batch));
+        };
         let has_stray_line = self.watch_for_stray_line(&answers, intake, timeout)?;
         if has_stray_line {
-            return Err(self.surplus(may_be_old));
+            return Err(self.surplus(may_be_from_earlier_batch));
         }
         self.answers.clear();
         self.may_be_starting = false;
@@ -364,8 +372,11 @@ impl Program {
                 deadline = Instant::now() + timeout;
             } else if arrival == Arrival::End {
                 return Err(self.ended());
-            } else if arrival == Arrival::Nothing && !self.wait(has_input, deadline)? {
-                return Err(self.timed_out(timeout));
+            } else if arrival == Arrival::Nothing {
+                let had_time_left = self.wait(has_input, deadline)?;
+                if !had_time_left {
+                    return Err(self.timed_out(timeout));
+                }
             }
             if self.answers.len() > MAX_ANSWER_BYTES {
                 return Err(self.failed(&format!("its response exceeds {} MiB", MAX_ANSWER_BYTES >> 20)));
@@ -396,16 +407,19 @@ impl Program {
             return self.settle_within(timeout);
         }
         if self.reader.is_some() {
-            // The reader ends the wait as soon as the program is done.
+            // The program's reading thread is known, so the wait ends as soon as that thread blocks again.
             return self.settle_within(timeout);
         }
-        // Without a reader, the whole time would be spent, so wait only briefly, and only on a suspicion.
-        if !self.answers_text && answers.iter().any(|answer| is_text(answer)) {
+        // Nothing shows when the program is done, so a wait may take its full time. Wait only briefly, and
+        // only in the two cases below.
+        let is_first_text = !self.answers_text && answers.iter().any(|answer| is_text(answer));
+        if is_first_text {
             // The program's first response that isn't JSON may be a log line.
             self.answers_text = true;
             return self.settle_within(SUSPICION_TIME.min(timeout));
         }
         if self.may_be_starting {
+            // The program was slow to start, so its reading thread may be found only now.
             return self.settle_within(SEARCH_TIMEOUT);
         }
         Ok(())
@@ -469,17 +483,17 @@ impl Program {
         if has_input && let Some(input) = &self.input {
             pipes.push(PollFd::new(input, PollFlags::OUT));
         }
-        // The next read detects any error on the pipes.
         let limit = Timespec { tv_sec: left.as_secs() as i64, tv_nsec: left.subsec_nanos().into() };
         match poll(&mut pipes, Some(&limit)) {
+            // If a pipe has an error, the next read detects it.
             Ok(_) | Err(rustix::io::Errno::INTR) => {}
             Err(error) => return Err(self.failed(&error.to_string())),
         }
         let has_closed = |pipe: &PollFd<'_>| pipe.revents().contains(PollFlags::HUP);
         let (stdout, stderr) = (&pipes[0], &pipes[1]);
         if has_closed(stderr) && !has_closed(stdout) {
-            // Polling a closed pipe would return immediately, but the program may still respond, so sleep
-            // instead.
+            // With stderr closed, `poll` returns at once, although the program may still respond. Sleep, so
+            // that the caller doesn't spin.
             thread::sleep(Duration::from_millis(1));
         }
         Ok(true)
@@ -506,7 +520,8 @@ impl Program {
     /// Whether the program has read any of the current lines. If it hasn't, the lines can't have caused the
     /// failure.
     fn has_read_any(&self) -> bool {
-        self.written_bytes.saturating_sub(self.unread()) > self.earlier_bytes
+        let read_in_all_batches = self.written_bytes.saturating_sub(self.unread());
+        read_in_all_batches > self.earlier_bytes
     }
 
     /// Returns the last line of the program's stderr as `: LINE`, to end an error message, or an empty

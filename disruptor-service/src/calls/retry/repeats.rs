@@ -35,11 +35,12 @@ pub enum RepeatedInput {
 }
 
 impl RepeatedInput {
-    /// Returns true if this is the input of the logged call. If this build can't parse the body, the body is
-    /// compared with the logged bytes as JSON, because an input that is stored as JSON often equals its body.
+    /// Returns true if this is the input of the logged call.
     fn matches<D: Declaration>(&self, logged: &[u8]) -> bool {
         match self {
             Self::Encoded(input) => is_same_input::<D>(input, logged),
+            // This build can't make an input of the body. But an input that is logged as JSON often equals
+            // its request's body, so compare the two as JSON.
             Self::Unparsed(body) => Body::json(body).hash() == Body::json(logged).hash(),
         }
     }
@@ -113,7 +114,7 @@ fn compare<D: Declaration>(log: &Stream, repeats: &[Repeat]) -> Result<Vec<Misma
     let mut consumer = log.consumer(Start::At(first.sequence));
     let mut was_last_removed = false;
     for repeat in repeats {
-        // Read on from the last entry, unless that was removed or is far behind.
+        // Reuse the consumer, unless retention has removed its place, or this entry is too far ahead of it.
         if was_last_removed || repeat.sequence - consumer.next_sequence() > MAX_SKIPPED_ENTRIES {
             consumer = log.consumer(Start::At(repeat.sequence));
         }
@@ -153,6 +154,7 @@ fn compare_with_entry<D: Declaration>(
     loop {
         let entry = match consumer.next_within(Duration::ZERO) {
             Ok(Some(entry)) if entry.sequence <= sequence => entry,
+            // Retention has removed the entry: `first` is the oldest that is left.
             Err(ConsumeError::Gone { first, .. }) if first > sequence => return Ok(Logged::Removed),
             // The log has ended, has skipped the entry, or can't be read.
             Ok(_) | Err(_) => return Err(CallError::Recovering),

@@ -141,9 +141,9 @@ impl Group {
                 Ok(Next::Stop) => break,
                 Err(error) => {
                     self.report_failure(&error);
-                    // A problem of the host takes `HOST_RETRY_DELAY` to end a run, so only a clearly longer
-                    // run counts as a success.
-                    if started.elapsed() > 2 * HOST_RETRY_DELAY {
+                    // Even a run whose host is broken from the start lasts for `HOST_RETRY_DELAY`.
+                    let has_worked_for_a_while = started.elapsed() > 2 * HOST_RETRY_DELAY;
+                    if has_worked_for_a_while {
                         backoff.reset();
                     }
                     self.sleep_or_handle_command(backoff.next_delay()).await;
@@ -212,9 +212,10 @@ impl Group {
         self.status_publisher.details.send_modify(|details| {
             details.voters = voters;
             details.warning = warning;
-            // Whoever asks to resolve sets the flag, and then queues a command. So the flag stays while any
-            // command is queued.
-            if self.wishes.resolve.is_none() && self.commands.is_empty() {
+            // `ask_to_resolve` sets `is_resolving`, and then queues its command. Any queued command may be
+            // that one.
+            let may_be_resolving = self.wishes.resolve.is_some() || !self.commands.is_empty();
+            if !may_be_resolving {
                 details.is_resolving = false;
             }
         });
@@ -235,9 +236,11 @@ impl Group {
         let until = |limit: Duration| Some(Instant::now() + limit.min(MAX_WISH_TIME));
         match command {
             Some(Command::Promote(limit)) => self.wishes.promote = until(limit),
+            // The request has expired while it was queued.
             Some(Command::Resolve(asked_at)) if asked_at.elapsed() >= RESOLVE_TIMEOUT => {}
             Some(Command::Resolve(asked_at)) => {
                 self.wishes.resolve = Some(asked_at + RESOLVE_TIMEOUT);
+                // The replica may now drop a damaged part that no other replica has.
                 self.site.let_give_up();
             }
             Some(Command::Scrub) => self.wishes.scrub = true,
