@@ -41,7 +41,7 @@ const SETTLED_LETTER_BYTES: usize = 160;
 /// The scope that covers all dead letters of an event.
 pub(crate) const ALL_STAGES: &str = "*";
 
-/// Returns the scope that covers only this dead letter.
+/// Returns the scope that covers only this dead letter: `STAGE/HASH`, with 32 bits of its reason's hash.
 pub(crate) fn scope(letter: &DeadLetter<'_>) -> String {
     let hash = Sha256::digest(letter.reason);
     format!("{}/{:08x}", letter.consumer, u32::from_be_bytes([hash[0], hash[1], hash[2], hash[3]]))
@@ -275,13 +275,14 @@ impl Known {
         self.notes[note_index(sequence)].has_unsaved = true;
     }
 
-    /// Returns what was done about a letter, if anything. A resend of its event to all stages outranks the
-    /// letter's own dismissal.
+    /// Returns what was done about a letter, if anything. The letter's own resend counts first, then a resend
+    /// of its event to all stages, and then the letter's own dismissal.
     pub(crate) fn find(&self, letter: &DeadLetter<'_>) -> Option<Settlement> {
-        match self.find_own(letter) {
-            sent @ Some(Settlement::Sent(_)) => sent,
-            own => self.find_in(ALL_STAGES, letter).or(own),
+        let own = self.find_own(letter);
+        if matches!(own, Some(Settlement::Sent(_))) {
+            return own;
         }
+        self.find_in(ALL_STAGES, letter).or(own)
     }
 
     /// Returns the numbers of the letters that aren't settled.

@@ -15,8 +15,10 @@ pub(crate) fn log(line: std::fmt::Arguments<'_>) {
 
 /// Calls a function that blocks. On a tokio worker, that worker's other requests continue meanwhile.
 pub(crate) fn run_blocking<T>(call: impl FnOnce() -> T) -> T {
-    let is_request = Handle::try_current().is_ok_and(|it| it.runtime_flavor() == RuntimeFlavor::MultiThread);
-    if is_request { tokio::task::block_in_place(call) } else { call() }
+    let is_multi_threaded =
+        Handle::try_current().is_ok_and(|it| it.runtime_flavor() == RuntimeFlavor::MultiThread);
+    // `block_in_place` panics in a single-threaded runtime.
+    if is_multi_threaded { tokio::task::block_in_place(call) } else { call() }
 }
 
 /// Treats `NotFound` as a success, for removing or renaming a file that may not exist.

@@ -64,6 +64,7 @@ impl NatsCheckpoint {
         if matches!(record, Record::Leader(_)) {
             return true;
         }
+        // A record that names no epoch can't be recognised as late, so it is valid.
         let Some(epoch) = stamp.epoch else { return true };
         // A record from an earlier epoch that arrived late is invalid.
         if epoch != self.epoch() {
@@ -91,10 +92,10 @@ impl NatsCheckpoint {
         }
     }
 
-    /// Saves the values that are computed from the current term, before a new term replaces it.
+    /// Copies into fields what `record`, `rank` and `voters` compute from the current term. Call this before
+    /// a new term replaces it.
     fn keep_results_of_term(&mut self) {
-        // Until the replica has caught up with the new term, elections still rank it by the last term that it
-        // did catch up with, and by the last record that it applied in that term.
+        // Elections rank the replica by these two values until it has caught up with the new term.
         self.ranked_log = self.record();
         self.rank = self.rank();
         self.had_quorum |= self.voters().len() >= MIN_QUORUM_VOTERS;
@@ -122,6 +123,8 @@ impl NatsCheckpoint {
                 self.set_state(&part.consumer, part.next, part.total);
             }
             Record::Extension(Extension::DeadLetter(part)) => {
+                // `part.next` is the letter's number on the leader. A standby may number its letters
+                // differently, so it counts them in `add_dead_letter` instead.
                 if self.is_leader() && part.is_last() {
                     self.dead_letters = self.dead_letters.max(part.next + 1);
                 }

@@ -231,14 +231,17 @@ impl Events {
         self.memory.try_resize(self.cached_bytes.next_multiple_of(RESERVATION_STEP_BYTES))
     }
 
-    /// Drops the batches whose events are all finished.
+    /// Drops the batches that end at or before `position`, below which all events are finished.
     pub(super) fn forget_before(&mut self, position: Sequence) {
+        // A batch's key in the cache is its end.
         while let Some(oldest) = self.cache.first_entry().filter(|oldest| *oldest.key() <= position) {
             self.cached_bytes -= oldest.remove().held_bytes();
         }
-        // The budget doesn't count a batch that only a consumer holds, so a large batch isn't kept.
+        // Each consumer also holds its last batch. The memory budget counts only the cache, so drop that
+        // batch too if it is large.
         for consumer in [&mut self.ahead, &mut self.behind] {
-            if consumer.batch.held_bytes() > MAX_CACHE_BYTES / 8 && consumer.batch.end() <= position {
+            let is_large = consumer.batch.held_bytes() > MAX_CACHE_BYTES / 8;
+            if is_large && consumer.batch.end() <= position {
                 consumer.release_memory();
             }
         }

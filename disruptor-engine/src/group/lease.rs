@@ -32,7 +32,9 @@ pub(super) fn of_range(run: u64, events: Range<Sequence>) -> Option<u64> {
     if last_offset >= 1 << LENGTH_BITS {
         return None;
     }
+    // Only the low bits of the first sequence fit into a lease.
     let first = events.start.cast_unsigned() % (1 << FIRST_BITS);
+    // From the highest bits to the lowest: the run, the flag, the first event, and the last event's offset.
     Some(run << RUN_SHIFT | IS_RANGE | first << LENGTH_BITS | last_offset)
 }
 

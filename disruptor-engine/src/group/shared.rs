@@ -165,12 +165,14 @@ struct OpenCounts {
 fn count_open(state: &GroupState, has_ready: bool) -> OpenCounts {
     let tally = state.dispatcher.tally();
     // `unresolved` has the events of a loaded state that aren't in the dispatcher yet.
-    let lag = (state.dispatcher.open_events() + state.unresolved.len()) as u64 - tally.acked;
+    let open = (state.dispatcher.open_events() + state.unresolved.len()) as u64;
+    let lag = open - tally.acked;
     let pending = tally.leased + count_unresolved_leased(state);
     if tally.delayed > 0 && !has_ready {
         // The other events may be queued behind a delayed one, so none counts as waiting for a worker.
         return OpenCounts { lag, pending, waiting: 0 };
     }
+    // An event of the lag is either with a worker, or delayed, or waiting for a worker.
     OpenCounts { lag, pending, waiting: lag - tally.delayed - pending }
 }
 
@@ -307,15 +309,18 @@ impl Shared {
         Some(limit(&self.core, upstream.as_deref()))
     }
 
+    /// Returns the group's figures. The summary counts only the events that the group has read, so this adds
+    /// the unread ones.
     pub(super) fn info(&self) -> GroupInfo {
         let summary = lock(&self.summary);
-        let unread = |end: Sequence| (end - summary.frontier).max(0).unsigned_abs();
+        let unread_below = |end: Sequence| (end - summary.frontier).max(0).unsigned_abs();
         let mut info = summary.info.clone();
-        info.lag += unread(self.core.signal.committed());
+        info.lag += unread_below(self.core.signal.committed());
         match self.limit(&summary) {
             Some(limit) => {
-                info.waiting += unread(limit);
-                info.is_blocked = unread(limit) > 0 && !summary.has_room && !summary.has_ready;
+                let readable = unread_below(limit);
+                info.waiting += readable;
+                info.is_blocked = readable > 0 && !summary.has_room && !summary.has_ready;
             }
             None => {
                 let after = info.options.after.clone().unwrap_or_default();
@@ -346,12 +351,11 @@ impl Shared {
         (Waiting(self), summary.next_due)
     }
 
-    /// Whether a waiting worker must wake up, because a pull may return something now, or because a lease or
-    /// a delay now ends before `due`. `due` is the earliest such end that the worker knew when it began to
-    /// wait.
-    fn has_news(&self, due: Option<Instant>) -> bool {
+    /// Whether a waiting worker must wake up before `planned_wake_up`: either a pull may return something
+    /// now, or a lease or a delay now ends earlier than that.
+    fn has_news(&self, planned_wake_up: Option<Instant>) -> bool {
         let next_due = lock(&self.summary).next_due;
-        self.is_ready() || is_earlier(next_due, due)
+        self.is_ready() || is_earlier(next_due, planned_wake_up)
     }
 
     /// Blocks until the group may be ready, or until the deadline.
@@ -384,8 +388,8 @@ impl Shared {
     pub(super) fn lease_range(&self, old_lease: u64, offers: &[Offer]) -> Option<u64> {
         let confirmed = lock(&self.saving).confirmed?;
         let events = plain_range(offers)?;
-        // After a crash, the group may have only the state that the replicas have confirmed. So the lease
-        // must be from that state's run, and the events must be near the last ones that this state had read.
+        // A crash may set the group back to the state that the replicas have confirmed. That state accepts
+        // a range lease only if it knows the lease's run, and needn't read far ahead to reach the events.
         let is_same_run = lease::run_of(old_lease) == confirmed.run;
         let is_near = events.end <= confirmed.frontier + MAX_UNRECORDED_EVENTS;
         if !is_same_run || !is_near {
@@ -403,9 +407,10 @@ impl Shared {
     /// Waits until all earlier changes are on disk and replicated.
     pub(super) fn commit(&self) -> Result<(), GroupError> {
         self.save()?;
-        let saved = lock(&self.saving).saved;
+        // Another thread may save a newer state during the wait, and the replicas may not have that one yet.
+        let saved_before_wait = lock(&self.saving).saved;
         wait_for_replicas(&self.core)?;
-        lock(&self.saving).confirmed = saved;
+        lock(&self.saving).confirmed = saved_before_wait;
         Ok(())
     }
 
@@ -426,7 +431,8 @@ impl Shared {
 
     /// Ends this thread's turn to save after a failure. An error of the stream becomes the group's problem.
     fn end_failed_save(&self, error: &GroupError) {
-        // The disk may have the old or the new state, so the next save must write the whole state.
+        // The disk may have the old or the new state. Drop the tracked changes, so that the next save writes
+        // the whole state.
         lock(&self.state).dispatcher.changes = None;
         self.end_save(None);
         if matches!(error, GroupError::Stream(_)) {
@@ -488,12 +494,14 @@ impl Shared {
         Ok(version)
     }
 
-    /// Makes retention keep the events from `position` on, before a saved state refers to them. The group's
-    /// consumer does that already, unless it has no position yet, or the group was rewound.
+    /// Makes retention keep the events from `position` on. Call this before saving a state that needs them.
     fn retain_events_from(&self, position: Sequence) -> Result<(), Error> {
-        if self.named.position().is_some_and(|retained| retained <= position) {
+        // Retention keeps the events from the position of the group's consumer on.
+        let are_retained = self.named.position().is_some_and(|first_kept| first_kept <= position);
+        if are_retained {
             return Ok(());
         }
+        // The consumer has no position yet, or the group was rewound.
         self.named.move_to(position);
         self.store_position()
     }
@@ -501,8 +509,10 @@ impl Shared {
     /// Stores the group's position if it has changed, so that retention can remove the events before it.
     pub(super) fn store_position(&self) -> Result<(), Error> {
         let Some(position) = self.named.position() else { return Ok(()) };
-        let before = lock(&self.saving).position.replace((position, Instant::now()));
-        if before.is_some_and(|(stored, _)| stored == position) {
+        // Record the position as stored in advance. A failure undoes that below.
+        let last_stored = lock(&self.saving).position.replace((position, Instant::now()));
+        let is_unchanged = last_stored.is_some_and(|(stored, _)| stored == position);
+        if is_unchanged {
             return Ok(());
         }
         if let Err(error) = self.named.store() {

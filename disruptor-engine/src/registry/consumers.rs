@@ -203,8 +203,8 @@ impl Consumers {
     /// Returns the first event that any consumer may need, now or after a restart, or `None` if no consumer
     /// has a position.
     ///
-    /// The leader has removed the events below `released`. `Named::can_skip_events` says which consumers can
-    /// do without those.
+    /// The leader has removed the events below `released`. A consumer that can skip events doesn't count as
+    /// needing those.
     pub(crate) fn needed(&self, released: Sequence) -> Option<Sequence> {
         let by_name = self.read();
         by_name.values().filter_map(|consumer| consumer.needed(released)).min()
@@ -247,7 +247,8 @@ impl Consumers {
             return Err(Error::Taken { name: name.to_owned() });
         }
         self.remove_files(name)?;
-        // A group's changes go last, because the group would lose acknowledgements without them.
+        // A group also has a note with its latest changes. Remove that last: a group that survived a crash
+        // without the note would lose acknowledgements.
         if consumer.is_group() {
             self.remove_files(&consumer.changes_name())?;
         }

@@ -75,7 +75,7 @@ impl Record {
             self.writes = 0;
             return Ok(());
         };
-        // As after a first `store`, the first block has the counter 2, and the second block the counter 1.
+        // The copies count as the writes 1 and 2. An even write belongs in the first block, so 2 comes first.
         let mut bytes = stored.encode(2);
         bytes.resize(BLOCK_BYTES as usize, 0);
         bytes.extend(stored.encode(1));
@@ -97,20 +97,21 @@ impl Record {
     /// Stores a sequence durably.
     pub(super) fn store(&mut self, stored: Stored) -> Result<(), Error> {
         self.rewrite_if_in_doubt()?;
-        // The first position goes to both blocks. One damaged block then never makes a consumer start over,
-        // and a consumer can advance on a full disk.
+        // Writes alternate between the two blocks. The first position goes to both, so that one damaged block
+        // never makes a consumer start over. That also allocates both, so later writes work on a full disk.
         let copies = if self.writes == 0 { 2 } else { 1 };
-        let last = self.writes + copies;
-        for writes in self.writes + 1..=last {
+        let last_write = self.writes + copies;
+        for writes in self.writes + 1..=last_write {
             self.file.write_at(&stored.encode(writes), block_offset(writes))?;
         }
-        self.writes = last;
+        self.writes = last_write;
         self.stored = Some(stored);
         self.file.sync()
     }
 }
 
 impl Stored {
+    /// Encodes the start of a block: the record, the counts, and the last outcome, or -1 if there is none.
     fn encode(&self, writes: u64) -> Vec<u8> {
         let last_outcome = encode_outcome(writes, self.last_outcome.unwrap_or(-1));
         [&encode(writes, self.sequence)[..], &self.counts.encode(), &last_outcome].concat()
@@ -124,9 +125,10 @@ fn encode_outcome(writes: u64, sequence: Sequence) -> Vec<u8> {
     [&sequence.to_le_bytes()[..], &checksum.to_le_bytes()].concat()
 }
 
-/// Returns the newest intact counts that add up to at most `position`, or zeros if the file has none.
-/// `writes` is the counter of the current record.
+/// Returns the newest intact counts that fit `position`, or zeros if the file has none. `writes` is the
+/// counter of the current record.
 fn newest_counts(bytes: &[u8], writes: u64, position: Sequence) -> Counts {
+    // No more than `position` events can have been counted.
     let fits = |counts: &Counts| counts.total() <= position.unsigned_abs();
     if let Some(counts) = read_counts(bytes, counts_offset(writes)).filter(fits) {
         return counts;

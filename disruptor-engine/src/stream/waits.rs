@@ -26,7 +26,7 @@ impl MayLinger {
     #[inline]
     pub(super) fn set(&self) {
         if !self.get() {
-            // Relaxed: a thread that misses the change only gets the first events after their linger.
+            // Relaxed: a thread that still sees `false` doesn't hurry the sync, so it merely waits longer.
             self.0.store(true, Ordering::Relaxed);
         }
     }
@@ -108,7 +108,8 @@ impl Stream {
 
 /// Waits until the events below `end` are on the disk, or the journal has failed.
 async fn wait_until_synced(core: Arc<StreamCore>, end: Sequence) {
-    // A failure of the journal can lower the next sequence below `end`.
+    // A failure of the journal can lose events, and so lower the next sequence below `end`. Don't wait for
+    // the lost ones.
     let is_synced = || core.synced() >= end.min(core.next_sequence());
     core.signal.wait_until_async(|| is_synced() || core.is_unavailable()).await;
 }

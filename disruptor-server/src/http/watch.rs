@@ -142,7 +142,9 @@ pub(super) async fn pipeline_history(
     Path(pipeline): Path<String>,
     Query(query): Query<HistoryQuery>,
 ) -> Result<Response, ApiError> {
-    if app.observer.embedded_status(&pipeline).is_none() {
+    let is_embedded = app.observer.embedded_status(&pipeline).is_some();
+    if !is_embedded {
+        // This only checks that the server has such a pipeline.
         find(&app, &pipeline)?;
     }
     let span = query.span.unwrap_or_default();

@@ -52,9 +52,11 @@ pub(crate) fn run_examples(
     Pipeline::validate(definition, &kinds)?;
     let mut results = Vec::new();
     for (index, example) in definition.examples.iter().enumerate() {
+        // Each example gets a new pipeline, which keeps all its events.
         let definition = build!(Definition { examples: Vec::new(), retention: None, ..definition.clone() });
         let pipeline = Pipeline::new(&directory.join(index.to_string()), definition, &kinds)?;
         let place = format!("/examples/{index}");
+        // `run` starts a tokio runtime, which must not happen inside another one.
         let differences = disruptor_cluster::outside_runtime(|| run(&pipeline, example))
             .map_err(|problem| vec![problem.at(place.as_str())])?;
         let name = example.name.clone().unwrap_or_else(|| format!("example {}", index + 1));

@@ -58,11 +58,11 @@ fn handle_failed_sync(directory: &Path, error: &io::Error) -> Result<(), Problem
     Ok(())
 }
 
-/// Whether this is a name that [`remove_directory`] gives to a deleted pipeline.
+/// Whether this is a name that [`remove_directory`] gives to a deleted pipeline: `NAME.NUMBER.deleted`.
 pub(crate) fn is_deleted(name: &str) -> bool {
-    let mut parts = name.rsplit('.');
+    let mut from_end = name.rsplit('.');
     let is_number = |part: &str| part.len() == 16 && part.bytes().all(|byte| byte.is_ascii_hexdigit());
-    parts.next() == Some(EXTENSION) && parts.next().is_some_and(is_number) && parts.next().is_some()
+    from_end.next() == Some(EXTENSION) && from_end.next().is_some_and(is_number) && from_end.next().is_some()
 }
 
 /// Finishes the deletions that an earlier run has left in a data directory.
@@ -78,8 +78,8 @@ pub(crate) fn remove_leftovers(data: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Whether an earlier release, which put no number in the name, has left this path of a deleted pipeline.
-/// With a definition, such a directory is somebody's copy of a pipeline instead.
+/// Whether this is a pipeline that an earlier release has deleted, by renaming it to `NAME.deleted`. If such
+/// a directory still has a definition, it is somebody's copy of a pipeline instead.
 fn is_unnumbered_leftover(path: &Path) -> bool {
     path.extension().is_some_and(|extension| extension == EXTENSION) && !path.join(DEFINITION).exists()
 }

@@ -130,6 +130,7 @@ impl Nats {
         Ok(match self.slot(name).await?.content {
             // An earlier release has deleted the pipeline, without recording its id.
             Content::Deleted(None) => true,
+            // Another pipeline has taken the name.
             Content::Declared(listing) if listing.id != id => true,
             _ => self.has_tombstone(name, id).await?,
         })
@@ -146,12 +147,14 @@ impl Nats {
         let prefix = list_subject(self.settings(), "");
         let mut keys = Vec::new();
         loop {
-            let page = json!({"subjects_filter": ">", "offset": keys.len()});
-            let info = self.call_api::<Value>(READ, subject.clone(), &page).await?;
+            let page_request = json!({"subjects_filter": ">", "offset": keys.len()});
+            let info = self.call_api::<Value>(READ, subject.clone(), &page_request).await?;
             let info = info.map_err(|error| explain(READ, &error))?;
             let Some(subjects) = info["state"]["subjects"].as_object() else { return Ok(keys) };
             keys.extend(subjects.keys().map(|subject| subject.replacen(&prefix, "", 1)));
-            if subjects.is_empty() || info["total"].as_u64().unwrap_or(0) <= keys.len() as u64 {
+            let total_keys = info["total"].as_u64().unwrap_or(0);
+            let is_last_page = subjects.is_empty() || keys.len() as u64 >= total_keys;
+            if is_last_page {
                 return Ok(keys);
             }
         }

@@ -101,6 +101,7 @@ impl Nats {
         let client = runtime
             .block_on(options.connect(servers.clone()))
             .map_err(|error| Error::nats("connect to the NATS servers", error))?;
+        // `build` spawns a task, so it must run inside the runtime.
         let context = runtime.block_on(async {
             ContextBuilder::new().timeout(REQUEST_TIMEOUT).ack_timeout(REQUEST_TIMEOUT).build(client.clone())
         });
@@ -262,9 +263,11 @@ impl Disconnects {
     /// Waits until the current connection is lost. Requests in flight then get no response.
     pub(crate) fn next(&self) -> impl Future<Output = ()> + Send + 'static {
         let mut count = self.0.clone();
+        // Ignore the disconnects so far.
         count.mark_unchanged();
         async move {
             if count.changed().await.is_err() {
+                // The client has ended, so it will never report a disconnect.
                 std::future::pending().await
             }
         }

@@ -136,8 +136,8 @@ impl Facts<'_> {
             return false;
         }
         let replaces_absent_voter = voters.iter().any(|voter| self.members.all[voter].is_same_server(server));
-        // A new server waits while an absent voter is due to be removed. If it joined now, the number of
-        // voters would be odd again, and the absent one would keep its vote.
+        // An absent voter is removed only while the number of voters is even. A new server would make that
+        // number odd, so it waits for the removal.
         replaces_absent_voter || !self.awaits_removal(voters)
     }
 
@@ -162,7 +162,7 @@ impl Facts<'_> {
 
     /// Whether the absent voter on this server may be removed from `voters`.
     fn may_remove_absent(&self, server: &Member, voters: &BTreeSet<ReplicaId>) -> bool {
-        // An earlier release may have given the server a second vote.
+        // If the server has a present voter too, the absent one is a second vote from an earlier release.
         if self.has_present_voter_on(server, voters) {
             return true;
         }

@@ -110,12 +110,16 @@ pub(super) struct Missing {
 }
 
 impl Missing {
+    /// Makes the missing files searchable by name, by the hash of their first bytes, and by their first
+    /// block. `missing` has their indices in `files`.
     pub(super) fn new(files: &[Known], missing: impl Iterator<Item = usize>) -> Self {
         let mut all = Self::default();
         for at in missing {
             let Known { name, head: (length, sha256), fingerprint, is_gone, .. } = &files[at];
             all.names.add(name, at);
-            all.heads.entry(*length).or_default().entry(sha256.clone()).or_default().push(at);
+            let by_hash = all.heads.entry(*length).or_default();
+            by_hash.entry(sha256.clone()).or_default().push(at);
+            // A first block is a weak match, so it counts only for a file that may still reappear.
             if !*is_gone && let Some(fingerprint) = fingerprint {
                 all.beginnings.entry(fingerprint.beginning()).or_default().push(at);
             }

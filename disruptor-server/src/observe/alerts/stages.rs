@@ -67,6 +67,7 @@ impl Stage<'_> {
                 format!("{} Events that keep failing may become dead letters.", self.fix_hint()),
             ),
         };
+        // Only a stuck or stalled stage has a duration, and only its alert is about one event.
         if let Some(duration) = violation.duration {
             finding.alert.event = Some(event);
             finding.since = now.checked_sub(duration);
@@ -88,6 +89,7 @@ impl Stage<'_> {
                 format!("{waiting} events wait for {name}, and the backlog grows by {growth:.0}/s"),
                 self.slow_help(),
             ),
+            // The rest of the lag is events that the upstream stages haven't handled yet.
             None if waiting < lag => {
                 (format!("{name} is {lag} events behind"), "Check its upstream stages first.".to_owned())
             }

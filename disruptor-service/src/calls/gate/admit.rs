@@ -69,12 +69,13 @@ impl<R> Inner<R> {
         Ok(())
     }
 
-    /// Whether more than `limit` entries, up to the last call, have yet to be processed. Returns false if a
-    /// disk failure has lost that call.
+    /// Whether the stages must still process more than `limit` entries to get past the last call. They have
+    /// processed the entries below `processed`.
     #[inline]
     fn has_more_in_flight_than(&self, limit: usize, processed: Sequence) -> bool {
         let Some(last) = &self.last else { return false };
         let in_flight = last.sequence() + 1 - processed;
+        // The stages will never get a call that a disk failure has lost.
         in_flight > limit as Sequence && !last.is_lost()
     }
 
@@ -133,6 +134,7 @@ impl<R> Inner<R> {
     fn answer_after(&mut self, receipt: &Receipt, request: Connect<R>) {
         let end = receipt.sequence() + 1;
         self.callers.connects.push(Waiting { end, receipt: receipt.clone(), request });
+        // Keep the receipt, so that the gate notices if a disk failure loses that entry.
         self.fence = Some(receipt.clone());
     }
 
@@ -235,7 +237,8 @@ impl<R> Gate<R> {
         previous: &mut Receipt,
     ) -> Result<(), CallError> {
         let inner = &mut *lock(&self.inner);
-        // A new connection closes the old one, and must then find all of its calls. So check under the lock.
+        // Check under the lock. Otherwise these calls could be logged after a new connection has replaced
+        // this one, and the new connection would miss them.
         if mailbox.is_closed() {
             return Err(CallError::Recovering);
         }
@@ -278,7 +281,7 @@ impl<R> Gate<R> {
         mailbox: &Mailbox<R>,
         Opening { entry, arrived }: Opening<'_>,
     ) -> Result<Receipt, CallError> {
-        // A newer connection of this client may have opened the session since this one has looked.
+        // If a newer connection of this client has replaced this one, it may have opened the session already.
         if mailbox.is_closed() {
             return Err(CallError::Recovering);
         }
@@ -305,32 +308,33 @@ fn sequence_of(log: &mut Publisher, id: &str) -> Option<Sequence> {
     }
 }
 
-/// Returns the receipt by which a retry learns whether a disk failure has lost its first call, at `sequence`.
-/// `last` is the receipt of the last call that was published.
+/// Returns a receipt for a retry of the call at `sequence`. The receipt tells the retry if a disk failure
+/// loses that call. `last` is the receipt of the last call that was published.
 fn receipt_for_retry(
     log: &mut Publisher,
     last: Option<&Receipt>,
     sequence: Sequence,
 ) -> Result<Receipt, PublishError> {
     match last {
-        // This receipt will do, because a failure that loses the first call loses all later ones too.
+        // The receipt of a later call will do, because a failure that loses a call loses all later ones too.
         Some(last) if last.sequence() >= sequence && !last.is_lost() => Ok(last.clone()),
         // An empty batch publishes nothing, and only yields a receipt.
         _ => log.try_publish_batch([]),
     }
 }
 
-/// Like `try_publish_once` for one call, but also stores the hash of the call's body. `hashed_at` is the time
-/// of the last call that was published this way, and is updated.
+/// Publishes one call with the hash of its body, unless the log already has its id. `previous_time` is the
+/// time of the last call that was published this way, and is updated.
 fn publish_with_hash<'a>(
     log: &mut Publisher,
     id: &str,
     hash: u32,
-    hashed_at: &mut SystemTime,
+    previous_time: &mut SystemTime,
     call: impl Iterator<Item = Message<'a>> + Clone,
 ) -> Result<Receipt, PublishError> {
-    // The log would take the ids `a` and `a/1` for one batch if their calls had the same time.
-    let time = now_other_than(*hashed_at);
+    // Give each call another time than the one before. The log reads consecutive events with the same time
+    // and the ids `a` and `a/1` as one batch.
+    let time = now_other_than(*previous_time);
     let hashed_call = call.clone().map(|event| {
         // Use a plain id, because an idempotency key would overwrite `version`.
         let event = event.id(id).time(time);
@@ -340,7 +344,7 @@ fn publish_with_hash<'a>(
     });
     let receipt = log.try_publish_batch(hashed_call)?;
     if receipt.is_new() {
-        *hashed_at = time;
+        *previous_time = time;
     } else {
         // The log has skipped the call because of its id alone, so compare the input as well.
         log.check_key(IdempotencyKey::new(id), call)?;
