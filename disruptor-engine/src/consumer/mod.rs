@@ -147,13 +147,15 @@ impl Consumer {
 
     pub(crate) fn named(core: Arc<StreamCore>, name: &str, start: Start) -> Result<Self, Error> {
         let named = core.consumers.join(name)?;
+        // A stored position overrides `start`.
         let start = named.position().map_or(start, Start::At);
         let mut consumer = Self::new(core, start);
         consumer.named = Some(named);
         consumer.takes_batches = false;
         consumer.begin()?;
         let named = consumer.named.as_ref().expect("it has a name");
-        if named.position().is_none() {
+        let is_first_start = named.position().is_none();
+        if is_first_start {
             // The counts must add up to the position, so the events before the start count as expired.
             let expired = consumer.next.max(0).unsigned_abs();
             named.advance(consumer.next, Counts { expired, ..Counts::default() });
@@ -268,8 +270,9 @@ impl Consumer {
     /// Returns the next event for this consumer. `wait` returns whether an event is available.
     #[inline]
     fn take(&mut self, wait: impl Fn(&mut Self) -> bool) -> Result<Option<Event<'_>>, ConsumeError> {
-        let is_here = self.takes_batches && self.batch.get(self.next).is_some_and(|it| !Event::is_timer(it));
-        if is_here {
+        let can_take_from_batch =
+            self.takes_batches && self.batch.get(self.next).is_some_and(|it| !Event::is_timer(it));
+        if can_take_from_batch {
             self.next += 1;
         } else if !self.take_slowly(wait)? {
             return Ok(None);
@@ -329,8 +332,8 @@ impl Consumer {
         Ok(())
     }
 
-    /// Returns the sequence below which this consumer may read. Events below it are committed, and upstream
-    /// consumers have handled them.
+    /// Returns the sequence below which this consumer may read: the lowest of `readable` and the positions of
+    /// its upstream consumers.
     pub(crate) fn limit(&self) -> Sequence {
         let readable = self.readable();
         let upstream = self.named.iter().flat_map(|named| &named.before).chain(&self.after);
@@ -344,6 +347,7 @@ impl Consumer {
 
     /// Returns the sequence below which events are readable, ignoring upstream consumers.
     fn readable(&self) -> Sequence {
+        // If commits wait for this consumer (`confirms`), it must not wait for them in turn.
         if self.reads_uncommitted || self.confirms() {
             self.core.synced()
         } else {
@@ -406,6 +410,7 @@ impl Consumer {
         Event::is_timer(stored)
             || self.key.as_ref().is_some_and(|key| !key.matches(stored))
             || self.is_withheld_upstream(sequence)
+            // A position that is confirmed by hand may lag behind the consumer's own dead letters.
             || (self.is_by_hand && self.has_given_up(sequence))
             || self.is_withheld_by_after(sequence)
     }
@@ -429,10 +434,10 @@ impl Consumer {
         after.has_exception(sequence) || after.withheld_by(sequence).is_some()
     }
 
-    /// Marks the events that were skipped since `start` as handled. A user who confirms by hand never sees
-    /// them, and so wouldn't confirm them. This does nothing while earlier events are unconfirmed.
-    fn confirm_skipped(&mut self, start: Sequence) -> Result<(), ConsumeError> {
-        if self.is_by_hand && self.has_handled(start) {
+    /// Marks the skipped events as handled for a user who confirms by hand, and who never sees them.
+    fn confirm_skipped(&mut self, first_skipped: Sequence) -> Result<(), ConsumeError> {
+        // `done` covers all earlier events too, so the user must have confirmed those already.
+        if self.is_by_hand && self.has_handled(first_skipped) {
             self.done()?;
         }
         Ok(())

@@ -289,7 +289,8 @@ impl Stream {
     /// publishers and fires timers.
     pub fn lead(&self) {
         if self.core.is_standby() {
-            // If this fails, the consumers are rolled back in memory, and their next save stores that.
+            // Roll back the consumers that are ahead of this stream's events. If the rollback can't be
+            // stored, it still holds in memory, and their next save stores it.
             let _ = self.core.adopt_history(self.next_sequence());
         }
         // Relaxed: the flag guards no other data, and `wake` orders it before the timers' next check.

@@ -122,8 +122,9 @@ impl StreamCore {
     pub(super) fn open_queue(self: &Arc<Self>, journal: Journal, epoch: usize) -> Writer {
         *lock(&self.tail) = journal.tail();
         self.update_retention();
-        let create = |base| Queue::new(epoch, base, self.options.ring);
+        let create = |first_sequence| Queue::new(epoch, first_sequence, self.options.ring);
         let queue = match &self.unwritten {
+            // With a write-ahead log, that log decides at which sequence the queue begins.
             Some(unwritten) => unwritten.open_queue(create),
             None => create(journal.next_sequence()),
         };
@@ -158,8 +159,9 @@ impl Writer {
     /// suspended by then.
     pub(super) fn run(self, activity: Option<&mut Activity>) -> Result<Stopped, String> {
         let queue = Arc::clone(&self.queue);
-        // The panic's message has been printed, and recovery reads what is stored from the disk.
+        // A panic counts as a failure of the journal: recovery then reads from the disk what is stored.
         let stopped = catch_unwind(AssertUnwindSafe(|| self.write_until_stopped(activity)));
+        // However the writer has stopped, nobody will write this queue's events any more.
         queue.abandon();
         stopped.unwrap_or_else(|_| Err("the journal's thread panicked".to_owned()))
     }
@@ -193,14 +195,15 @@ impl Writer {
         }
     }
 
-    /// Runs one round of retention, and schedules the next.
+    /// Applies retention once, and schedules the next time.
     fn apply_retention(&mut self, schedule: &mut RetentionSchedule) {
-        let round = self.core.retention_round();
+        // `propose_retention` uses this counter to drop a proposal that has become outdated meanwhile.
+        let round_at_start = self.core.retention_round();
         self.core.update_retention();
         // An error can be ignored here. The next write then fails too, which reopens the journal.
         let _ = self.journal.apply_retention();
         schedule.reported_end = schedule.expirable_end();
-        self.core.propose_retention(schedule.reported_end, round);
+        self.core.propose_retention(schedule.reported_end, round_at_start);
         self.core.remove_expired_runs();
         schedule.due_at = schedule.period.map(|period| Instant::now() + period);
     }
@@ -222,9 +225,11 @@ impl Writer {
     /// Waits until the deadline for events, and writes them.
     fn write_next(&mut self, core: &StreamCore, deadline: Option<Instant>) -> Result<Taken, String> {
         if let Some(unwritten) = &core.unwritten {
+            // The stream has a write-ahead log, so the journal gets only what that log has committed.
             return self.write_committed(unwritten, deadline);
         }
-        if !core.wait_for_consumers(self.journal.next_sequence(), deadline) {
+        let consumers_keep_up = core.wait_for_consumers(self.journal.next_sequence(), deadline);
+        if !consumers_keep_up {
             return Ok(Taken::Nothing);
         }
         let taken = self.queue.take(&mut self.waiting, core.options.wait, deadline);
@@ -241,17 +246,19 @@ impl Writer {
         let end = self.waiting.batches.last().map_or(first, Batch::end);
         self.append_waiting(end)?;
         self.waiting.reservations.clear();
-        let Leftovers { bytes, events, reusable } = self.hand_to_readers();
+        let Leftovers { bytes: last_bytes, events: last_events, reusable } = self.hand_to_readers();
         self.announce_sync(first..end);
-        if bytes < FULL_BATCH_BYTES {
-            // Leave an empty batch in `waiting`, as the buffer for the next events.
-            self.waiting.batches.push(Batch::recycle(reusable, bytes, events));
+        // Unless the last batch was full, prepare an empty one of its size. The next events then needn't
+        // grow a buffer under the queue's lock.
+        if last_bytes < FULL_BATCH_BYTES {
+            self.waiting.batches.push(Batch::recycle(reusable, last_bytes, last_events));
         }
         self.index_trigger.end_batch(&self.core);
         Ok(())
     }
 
     /// Takes the written batches out of `waiting`. They stay in memory if the stream has live consumers.
+    /// Returns the size of the last batch, and a batch whose buffers can be reused, if there is one.
     fn hand_to_readers(&mut self) -> Leftovers {
         let batches = &mut self.waiting.batches;
         let bytes = batches.last().map_or(0, Batch::size);
@@ -284,13 +291,13 @@ impl Writer {
         for batch in &waiting.batches {
             assert_eq!(batch.first(), journal.next_sequence(), "the queue has no gaps");
             for (sequence, event) in (batch.first()..).zip(batch.iter()) {
-                // The timer is added first, because the event may turn out to be stored although its write
-                // failed.
+                // A leader adds the timer before the write, because a failed write may still store the event.
                 if !is_standby && Event::is_timer(event) {
                     core.timers.add(sequence, event);
                 }
                 append_event(journal, event, batch.is_joined(sequence), sequence + 1 == end)
                     .map_err(|error| error.to_string())?;
+                // A standby fires no timers, and only tracks which of the leader's are pending.
                 if is_standby {
                     core.timers.copy(sequence, event);
                 }

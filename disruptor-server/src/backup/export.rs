@@ -50,8 +50,8 @@ fn is_copied(consumer: &str, is_replicated: bool) -> bool {
     match consumer.strip_prefix("_note-") {
         // The positions of inputs have their own records.
         Some(note) if note.starts_with(POSITIONS_NOTE_PREFIX) => false,
-        // These notes of a service's log repeat the positions in the outputs pipeline, and would rewind those
-        // positions after a restore.
+        // A service's log has these notes as lagging copies of the positions in its outputs pipeline. After a
+        // restore, the copies would rewind those positions.
         Some(note) if note.starts_with("outputs-") => false,
         Some(_) => true,
         None => {
@@ -129,8 +129,8 @@ pub(crate) fn end(hosted: &Hosted, history: Bounds, hold: Hold) -> Result<Record
     let expired = Some(stream.expired_sequence()?);
     let defined_micros = defined_micros(pipeline.directory());
     let mut bounds = build!(Bounds { next, dead_letters, expired, defined_micros, ..history });
-    if let (Some(service), Hold::End(from)) = (pipeline.service(), hold) {
-        let released = service.backend.release_channels(stream, from..next);
+    if let (Some(service), Hold::End(paused_at)) = (pipeline.service(), hold) {
+        let released = service.backend.release_channels(stream, paused_at..next);
         let stood_still = released.map_err(|failure| unreadable(hosted, std::io::Error::other(failure)))?;
         bounds.channels_moved = !stood_still;
     }
@@ -192,7 +192,11 @@ impl Wanted {
         } else {
             (stream.first_sequence()?, stream.committed())
         };
-        let end = self.to.map_or(committed, |to| to.clamp(oldest, committed.max(oldest)));
+        let end = match self.to {
+            // `clamp` panics if its upper bound is below its lower one.
+            Some(to) => to.clamp(oldest, committed.max(oldest)),
+            None => committed,
+        };
         Ok(oldest..end)
     }
 

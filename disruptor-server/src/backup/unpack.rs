@@ -57,15 +57,15 @@ fn stream_failed(error: Error) -> Refusal {
 /// record repeats an event. The caller has checked that it leaves no gap.
 fn append_events(stream: &mut Restore, record: Record<'_>, first: Sequence) -> Result<(), Refusal> {
     let events = record.events().map_err(invalid)?;
-    // The distance from the record's first event to the one that the stream needs next.
-    let too_early = stream.next_sequence() - record.sequence;
-    // Only an empty stream skips such events: a backup file may begin with events that retention had removed
-    // when the backup was taken.
+    // The record begins this many events before the one that the stream needs next.
+    let events_to_skip = stream.next_sequence() - record.sequence;
+    // That is normal while the stream is empty: a backup file may begin with events that retention had
+    // removed when the backup was taken.
     let has_events = stream.next_sequence() > first;
-    if too_early > 0 && has_events {
+    if events_to_skip > 0 && has_events {
         return Err(invalid(format_args!("event {} occurs twice", record.sequence)));
     }
-    let needed = events.get(too_early as usize..).unwrap_or_default();
+    let needed = events.get(events_to_skip as usize..).unwrap_or_default();
     stream.append(needed).map_err(stream_failed)
 }
 
@@ -79,6 +79,7 @@ fn add_state(stream: &mut Restore, record: Record<'_>) -> Result<(), Refusal> {
 /// Stores the position and the outcomes of the consumer that the record names.
 fn add_position(stream: &mut Restore, record: Record<'_>) -> Result<(), Refusal> {
     let consumer = record.name.to_owned();
+    // The record covers all events before the position, so its range begins at 0.
     let progress = Progress { consumer, from: 0, position: record.sequence, outcomes: record.data.into() };
     stream.add(&Part::Progress(progress)).map_err(stream_failed)
 }

@@ -112,16 +112,16 @@ impl Record {
     }
 }
 
-/// Whether a replica may have events. Only one that has certainly never seen a leader has none.
+/// Whether a replica may have events. It has none only if it has certainly never seen a leader.
 fn may_have_events(directory: &Path) -> bool {
     let bytes = fs::read(directory.join(STREAM).join(POSITION_FILE)).unwrap_or_default();
     let is_on_raft = directory.join(STREAM).join(RAFT_DIRECTORY).exists();
     if is_on_raft {
-        // Only replicas on NATS record their leader.
+        // Only replicas on NATS record their leader, so this one may have seen a leader.
         return true;
     }
     let Ok(json) = serde_json::from_slice::<serde_json::Value>(&bytes) else { return true };
-    // The position in the same file would prove nothing, because it is written only periodically.
+    // The file also has a position, but that is written only periodically, and may lag behind the events.
     !json["leader"].is_null()
 }
 

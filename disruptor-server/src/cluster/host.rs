@@ -85,6 +85,7 @@ impl Host for Program {
         let Some(service) = &self.service else { return true };
         match service.replica.outputs() {
             OutputsState::Unchecked | OutputsState::Copying => false,
+            // The check and any copying are over, even if the outputs have turned out wrong.
             OutputsState::Complete | OutputsState::Wrong => true,
         }
     }

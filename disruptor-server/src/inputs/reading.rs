@@ -34,8 +34,9 @@ fn choose_format(form: Option<Form>, csv: &api::CsvOptions, file: &str) -> Forma
         Some(Form::Csv) => Format::Csv,
         // Options for CSV imply CSV, and overrule even `json`.
         None | Some(Form::Json) if has_csv_options => Format::Csv,
-        // The file's name may choose the kind of JSON, but doesn't overrule `json`.
+        // A name such as `orders.csv` doesn't overrule `json`.
         Some(Form::Json) if by_name == Some(Format::Csv) => Format::JsonOrNdjson,
+        // Otherwise the name decides, for example between JSON and NDJSON.
         None | Some(Form::Json) => by_name.unwrap_or(Format::JsonOrNdjson),
         Some(_) => unreachable!("the server has every format that its API has"),
     }
@@ -114,10 +115,11 @@ impl Reading {
 
     /// Publishes the events that are complete.
     pub(super) fn publish(&mut self, feed: &mut Feed) -> Result<(), Stop> {
-        // Reserve three times the buffered size: the decoder's buffer may be half empty, and the text is
-        // copied once more for the journal.
+        // Reserve the text's size three times: twice for the decoder's buffer, which may be half empty, and
+        // once for the journal's copy.
         self.buffers.resize(3 * self.decoder.buffered_bytes());
         let published = self.publish_complete(feed);
+        // Now only the decoder's buffer counts.
         self.buffers.resize(2 * self.decoder.buffered_bytes());
         published
     }
@@ -139,12 +141,12 @@ impl Reading {
 
     /// Gets past a line that can't be decoded, or fails if that isn't allowed.
     fn pass_over_invalid(&mut self, error: Error, feed: &Feed) -> Result<(), Stop> {
-        let is_new_line = self.events >= self.published;
-        if is_new_line || error.is_fatal {
+        let was_passed_before = self.events < self.published;
+        if !was_passed_before || error.is_fatal {
             return self.skip_or_stop(error.is_fatal, with_formats(error).to_string(), feed);
         }
-        // An earlier pass got past this line. If errors aren't skipped, that pass must have published it,
-        // under different options, so the line counts as an event.
+        // If errors aren't skipped, the earlier pass can't have skipped this line. It must have decoded the
+        // line with other options and published it, so the line counts as an event.
         if !self.skips_errors {
             self.events += 1;
         }

@@ -103,14 +103,15 @@ pub(crate) fn status(budget: &Budget) -> MemoryStatus {
 /// Returns freed memory to the OS whenever the load has dropped. Under a steady load, the allocator keeps its
 /// memory, because it would need the same pages again immediately.
 pub(crate) async fn return_unused(budget: Budget) {
-    let mut highest = 0;
+    let mut peak_since_trim = 0;
     loop {
         tokio::time::sleep(TRIM_INTERVAL).await;
-        let recent = budget.take_peak_bytes();
-        highest = recent.max(highest);
-        let has_load_dropped = highest - recent >= MIN_TRIM_BYTES.max(highest / 4);
+        let recent_peak = budget.take_peak_bytes();
+        peak_since_trim = recent_peak.max(peak_since_trim);
+        let min_drop = MIN_TRIM_BYTES.max(peak_since_trim / 4);
+        let has_load_dropped = peak_since_trim - recent_peak >= min_drop;
         if has_load_dropped {
-            highest = recent;
+            peak_since_trim = recent_peak;
             // If the task fails, the runtime is shutting down.
             let _ = tokio::task::spawn_blocking(allocator::trim).await;
         }

@@ -100,12 +100,15 @@ impl Draft<'_> {
             Some(stored) => stored.clone(),
             None => self.new_stage(info)?,
         };
-        if stage.name != info.name {
+        let is_renamed = stage.name != info.name;
+        if is_renamed {
+            // The new name may be a former one, if an earlier rename is undone.
             stage.former_names.retain(|former| former != info.name);
             stage.former_names.push(std::mem::replace(&mut stage.name, info.name.to_owned()));
         }
         self.change_workers(&mut stage, info)?;
         stage.workers = Some(info.workers);
+        // `sends` stays set, because an earlier build of the stage may have sent messages.
         stage.sends |= info.sends;
         stage.shard_key = info.shard_key.map(str::to_owned);
         self.manifest.stages.push(stage);
@@ -118,6 +121,7 @@ impl Draft<'_> {
         let is_effect = info.kind == StageKind::Effect;
         let starts_at_end = is_effect || self.config.new_stages.iter().any(|name| name == info.name);
         let first = if starts_at_end {
+            // A leader replaces this with the end of the log.
             UNRECORDED
         } else {
             self.require_whole_log(info)?;
@@ -134,7 +138,8 @@ impl Draft<'_> {
                           empty, and `renamed_stage` keeps the state of a renamed stage";
             return Err(unloadable(info, &chosen.snapshot, reason));
         }
-        // If the stored stages are unknown, the stage needn't be new, so this doesn't count as a rebuild.
+        // Data without a manifest or a snapshot doesn't name its stages. The stage may then have existed all
+        // along, so the replay doesn't count as a rebuild.
         if self.survey.knows_stages {
             self.rebuilds = true;
         }
@@ -197,9 +202,10 @@ impl Draft<'_> {
 
     /// Increases the manifest's generation if this plan changes anything.
     fn count_generation(&mut self) {
-        // A second rebuild at the same sequence changes no other field, but must still outdate the snapshot
-        // of the first rebuild.
-        if self.manifest != self.survey.manifest || self.rebuilds {
+        let has_changed = self.manifest != self.survey.manifest;
+        // A rebuild always counts. Only the generation tells its snapshot from that of an earlier rebuild at
+        // the same sequence.
+        if has_changed || self.rebuilds {
             self.manifest.generation += 1;
         }
         if self.rebuilds {
@@ -218,8 +224,8 @@ impl Draft<'_> {
         }
         let old = &self.survey.manifest;
         let has_stored_manifest = old.generation > 0;
-        // A snapshot has a copy of the manifest, so a new one also protects a changed manifest against
-        // damage.
+        // Each snapshot has a spare copy of the manifest, in case the stored one gets damaged. Changed stages
+        // need a new copy.
         has_stored_manifest && stateful_stages(&self.manifest).ne(stateful_stages(old))
     }
 }
@@ -233,9 +239,11 @@ fn stateful_stages(manifest: &Manifest) -> impl Iterator<Item = &Stage> {
 fn check_messages(manifest: &Manifest, chosen: Option<&Candidate>) -> Result<(), Failure> {
     // The first replayed entry that can change a state. Without a snapshot, the whole log is replayed.
     let first_replayed = chosen.map_or(Some(0), |it| it.next_change);
-    let Some(sequence) = first_replayed.filter(|sequence| *sequence < manifest.messages_from) else {
+    let Some(sequence) = first_replayed else { return Ok(()) };
+    // From `messages_from` on, no removed stage has sent a message.
+    if sequence >= manifest.messages_from {
         return Ok(());
-    };
+    }
     let reason = "a removed stage may have sent messages from here on, which this build would lose; start from a \
                   later snapshot, which the old build writes when it is stopped gracefully";
     Err(Failure::new(FailureKind::Settings, reason).at(sequence))
@@ -299,10 +307,11 @@ fn choose_snapshot(survey: &Survey, config: &Config) -> Result<Option<usize>, Fa
     if let Some((index, _)) = usable.iter().find(|(_, it)| has_its_outputs(it)) {
         return Ok(Some(*index));
     }
-    // All usable snapshots are ahead of the stored outputs. A complete log can replace them, unless `reshard`
-    // has moved a state: then only a later snapshot leads to the current states.
+    // Every usable snapshot is ahead of the stored outputs, so only a replay of the whole log can fill the
+    // gap. But a replay doesn't lead to the current states if `reshard` has moved any.
     let has_moved_states = survey.manifest.moved_at() != 0;
-    if survey.log.start == 0 && !has_moved_states {
+    let has_whole_log = survey.log.start == 0;
+    if has_whole_log && !has_moved_states {
         return Ok(None);
     }
     let reason = "the output stream ends before the oldest snapshot";
@@ -317,9 +326,11 @@ fn is_usable(snapshot: &Snapshot, survey: &Survey, config: &Config) -> bool {
         return false;
     }
     let last_rebuild = Age { next: manifest.rebuilt_at, generation: manifest.rebuilt_in };
-    let is_outdated = snapshot.age() < last_rebuild;
-    // An outdated snapshot is better than none, once retention has shortened the log.
-    !is_outdated || log.start > 0
+    // Despite its name, `age` is smaller for an older snapshot.
+    let predates_rebuild = snapshot.age() < last_rebuild;
+    let is_log_shortened = log.start > 0;
+    // Such a snapshot is outdated, but without the whole log it is better than none.
+    !predates_rebuild || is_log_shortened
 }
 
 /// Fails if retention has removed the beginning of the log, which a run without a snapshot needs.
@@ -351,7 +362,7 @@ impl Matches<'_> {
     }
 
     /// Fails if a stage is lost: it is stateful, and has vanished without `removed_stage`. With
-    /// `ignore_snapshots`, this fails only if the stage may have been renamed, and it is unclear how.
+    /// `ignore_snapshots`, the stage counts as removed or renamed instead, unless that is ambiguous.
     fn settle_lost(&mut self, declared: &[&StageInfo], config: &Config) -> Result<(), Failure> {
         let is_lost = |stage: &Stage| !stage.is_effect && !config.removed_stages.contains(&stage.name);
         let Some(lost_index) = self.vanished.iter().position(|&stage| is_lost(stage)) else { return Ok(()) };
@@ -360,8 +371,7 @@ impl Matches<'_> {
         if !config.ignores_snapshots {
             return Err(lost_stage(lost, &successors, declared));
         }
-        // `ignore_snapshots` gives up all saved states, so only the random seed of a renamed stage is at
-        // stake.
+        // `ignore_snapshots` gives up all saved states, so a rename matters only for the random seed.
         let is_only_loss = self.vanished.iter().filter(|&&stage| is_lost(stage)).count() == 1;
         match successors.as_slice() {
             // No added stage can be its successor, so the stage was removed.
@@ -512,15 +522,17 @@ fn count_states(snapshot: &Snapshot, stage: &Stage) -> usize {
     snapshot.states.iter().filter(|saved| saved.stage == stage.id).count()
 }
 
-/// Whether the snapshot has another number of workers for the stage than this build, or another count of
-/// reshards than the stage has now.
+/// Whether the snapshot's states of the stage were saved by other workers than this build has.
 fn has_other_workers(snapshot: &Snapshot, stage: &Stage, info: &StageInfo) -> bool {
     let saved_stage = snapshot.manifest.iter().flat_map(|it| &it.stages).find(|it| it.id == stage.id);
     let saved_reshards = saved_stage.map_or(0, |it| it.reshards);
-    count_states(snapshot, stage) != info.workers || saved_reshards != stage.reshards
+    // A reshard may keep the number of workers, for example if only the shard key changes.
+    let is_resharded_since = saved_reshards != stage.reshards;
+    count_states(snapshot, stage) != info.workers || is_resharded_since
 }
 
-/// Fails unless a stage can start from a snapshot that has no state for it. `change` is as in `must_reshard`.
+/// Fails unless a stage can start from a snapshot that has no state for it. `change` describes how the
+/// build's workers differ from the stored stage's, if they do.
 fn check_start_without_states(
     stage: &Stage,
     info: &StageInfo,
@@ -533,8 +545,9 @@ fn check_start_without_states(
         return Err(unloadable(info, &chosen.snapshot, "the snapshot has no state for this stage"));
     }
     let Some(change) = change else { return Ok(()) };
-    // If no later entry can change a state, the stage has handled no call, so the new workers start empty.
-    if chosen.next_change.is_none() {
+    // The stage began at the snapshot or later. If it has handled no call, the new workers just start empty.
+    let may_have_handled_calls = chosen.next_change.is_some();
+    if !may_have_handled_calls {
         return Ok(());
     }
     check_reshard(stage, info, config, chosen, change)

@@ -249,7 +249,8 @@ impl Sessions {
             }
             self.closed.pop_front();
             self.records.remove(&session);
-            if self.by_client.get(&client) == Some(&session) {
+            let is_latest_of_client = self.by_client.get(&client) == Some(&session);
+            if is_latest_of_client {
                 self.by_client.remove(&client);
             }
         }
@@ -278,6 +279,7 @@ impl Sessions {
             self.dropped += 1;
             return;
         };
+        // A closed session counts the message too, so that its client can learn how many it has missed.
         record.sent += 1;
         if record.closed.is_some() {
             self.dropped += 1;
@@ -330,7 +332,7 @@ impl Sessions {
     /// Lets connections send the messages of the entries below `next`. Returns the tasks to wake.
     pub(crate) fn release(&mut self, next: Sequence) -> Vec<Waker> {
         self.released = next;
-        // Wakers are taken here and not in `push`, because a task may register a new one in between.
+        // Taking the wakers already in `push` would miss a task that has begun to wait since then.
         self.touched.drain(..).filter_map(|session| self.records.get_mut(&session)?.waker.take()).collect()
     }
 

@@ -105,9 +105,10 @@ impl Cluster {
         if self.has_missed_changes(list) { reconciled } else { Ok(()) }
     }
 
+    /// Whether this server lacks the replica of a listed pipeline, or has a replica that is behind the list.
     fn has_missed_changes(&self, list: &List) -> bool {
-        let is_missing = list.slots.iter().any(|(name, slot)| slot.listing().is_some() && !self.has(name));
-        is_missing || self.replica_names().iter().any(|name| self.is_behind(name, list))
+        let lacks_replica = list.slots.iter().any(|(name, slot)| slot.listing().is_some() && !self.has(name));
+        lacks_replica || self.replica_names().iter().any(|name| self.is_behind(name, list))
     }
 
     /// Applies any creation, change or deletion of this pipeline that this server has missed, so that a
@@ -209,8 +210,8 @@ impl Cluster {
         }
     }
 
-    /// Reads the list, or `only` the entry with one name. Tombstones, which record deletions, override
-    /// everything else, so this also gives this server and the list the tombstones that only the other has.
+    /// Reads the list, or `only` the entry with one name. This also copies missing tombstones from the list
+    /// to this server and back, because a deletion overrides everything else.
     fn read_list(&self, only: Option<&str>) -> Result<List, Refusal> {
         // Copy the tombstones before reading the list. Otherwise a tombstone that arrives in between would
         // seem to be missing from the list.
@@ -306,8 +307,8 @@ impl Cluster {
     /// Adapts the `usual` step to a pipeline that is being converted from a local to a replicated one.
     fn step_while_converting(&self, name: &str, record: Record, usual: Step) -> Step {
         match usual {
-            // The pipeline is written to the list only once this server leads it. Otherwise another server
-            // could lead it with an empty history. Until then, only make sure that the replica runs.
+            // `Restore` would write the pipeline to the list, and another server could then lead it with an
+            // empty history. So until this server leads, only make sure that the replica runs.
             Step::Restore(_) if !self.leads(name) => {
                 let is_running = self.status(name).is_some();
                 if is_running { Step::Nothing } else { Step::Resume(record) }

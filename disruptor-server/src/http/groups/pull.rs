@@ -140,7 +140,8 @@ impl Page {
     /// Reserves the memory that a response of `size` bytes needs. Returns false if the budget has no room
     /// within `timeout`.
     fn try_reserve(&mut self, size: usize, timeout: Duration) -> bool {
-        if size <= self.memory.bytes().max(UNRESERVED_BYTES) {
+        let is_reserved = size <= self.memory.bytes();
+        if is_reserved || size <= UNRESERVED_BYTES {
             return true;
         }
         let rounded = size.next_multiple_of(RESERVATION_STEP_BYTES);

@@ -50,15 +50,16 @@ impl Input {
         if self.has_ended {
             return false;
         }
-        if self.read.len() >= READ_BYTES && !self.enlarge(account) {
+        let needs_large_buffer = self.read.len() >= READ_BYTES;
+        if needs_large_buffer && !self.enlarge(account) {
             // Leave the fast path. In hyper, the request can wait for memory, like any large request.
             self.has_ended = true;
             return false;
         }
-        // Ask for little room while a request in flight shares the buffer, to avoid a new allocation.
+        // A request in flight still uses a part of the buffer, so asking for much room would allocate anew.
         self.read.reserve(if is_idle { READ_BYTES } else { MIN_READ_BYTES });
-        let Poll::Ready(bytes) = pin!(stream.read_buf(&mut self.read)).poll(context) else { return false };
-        self.has_ended = matches!(bytes, Ok(0) | Err(_));
+        let Poll::Ready(result) = pin!(stream.read_buf(&mut self.read)).poll(context) else { return false };
+        self.has_ended = matches!(result, Ok(0) | Err(_));
         !self.has_ended
     }
 
@@ -70,6 +71,7 @@ impl Input {
         self.has_ended = taken.is_err();
         if let Ok(Some(request)) = taken {
             self.next = Some(Parsed { request, bytes: before - self.read.len() });
+            // Any remaining bytes may be another complete request.
             self.needs_more = self.read.is_empty();
         } else {
             // The request is incomplete, or doesn't suit the fast path.
