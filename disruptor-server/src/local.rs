@@ -125,6 +125,7 @@ fn watch_signals() -> std::io::Result<Arc<AtomicBool>> {
         // Relaxed: the flag guards no other data.
         flag.store(true, Ordering::Relaxed);
         runtime.block_on(next_signal(&mut interrupt, &mut terminate));
+        // Shells use this status for a process that Ctrl-C has ended.
         std::process::exit(130);
     })?;
     Ok(is_interrupted)

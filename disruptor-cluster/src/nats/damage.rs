@@ -45,11 +45,10 @@ impl Healing {
     /// Starts to watch a stream that has just opened, for damage.
     pub(super) fn watch(&mut self, stream: &Stream) {
         let earlier_damage = self.damage.take();
-        // If the previous attempt to open has failed, the damage is what kept the stream from opening, and is
-        // forgotten now.
-        let was_found_while_open = self.opens;
-        if was_found_while_open && let Some(damage) = earlier_damage {
-            // It hasn't been repaired, and opening alone doesn't find it again.
+        // Damage that kept the stream from opening is gone, because the stream has opened. Other damage is
+        // still there, and opening doesn't find it again, so tell the stream.
+        let has_opened_last_time = self.opens;
+        if has_opened_last_time && let Some(damage) = earlier_damage {
             stream.report_damage(damage);
         }
         self.stream = Some(stream.clone());

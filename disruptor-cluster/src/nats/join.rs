@@ -106,11 +106,12 @@ impl StreamCopy<'_> {
     async fn copy_events(&mut self, rpc: &Rpc, snapshot: Snapshot) -> Result<Step, Error> {
         let from = self.checkpoint.next;
         let Page { first, lengths, bytes } = self.fetch(rpc, &snapshot, from..snapshot.next).await?;
-        // The leader's retention has removed the events that would continue this replica.
         if first > from && first <= snapshot.next {
+            // The leader's retention has removed the events before `first`, so start an empty replica there.
             return Ok(Step::After(Next::Reset(first)));
         }
-        if first != from || lengths.is_empty() {
+        let continues_replica = first == from && !lengths.is_empty();
+        if !continues_replica {
             return Err(self.gap());
         }
         match self.take_events(first, &lengths, &bytes)? {
@@ -139,6 +140,7 @@ impl StreamCopy<'_> {
                 self.plan_copy(common, &snapshot);
                 Ok(Step::After(Next::Cut(common)))
             }
+            // `Reset` moves the stream aside, and starts an empty replica at sequence 0.
             OwnEvents::MoveAside => Ok(Step::After(Next::Reset(0))),
             OwnEvents::Diverged => Ok(self.step_after_divergence(common, snapshot, own_name)),
         }
@@ -150,8 +152,10 @@ impl StreamCopy<'_> {
         let has_extra_events = common < own_end;
         let was_local_stream = self.checkpoint.leader.is_none() && own_end > 0;
         if has_extra_events && was_local_stream {
+            // These events were never replicated, so this may be their only copy.
             OwnEvents::MoveAside
         } else if common < self.promised() {
+            // The leader lacks events that are known to be acknowledged.
             OwnEvents::Diverged
         } else if !has_extra_events {
             OwnEvents::Keep
@@ -168,8 +172,8 @@ impl StreamCopy<'_> {
         self.is_quorum && self.checkpoint.is_leader() && self.checkpoint.voters().len() < MIN_QUORUM_VOTERS
     }
 
-    /// Notes in the checkpoint that a snapshot is needed, and where the copying of its events begins. The
-    /// replica already has the events below `common`.
+    /// Notes in the checkpoint that a snapshot is needed, and where the copying of events begins. The replica
+    /// already has the events below `common`. If these reach past the snapshot, no event is copied.
     fn plan_copy(&mut self, common: Sequence, snapshot: &Snapshot) {
         self.checkpoint.next = common.min(snapshot.next);
         self.checkpoint.needs_snapshot = true;
@@ -189,9 +193,10 @@ impl StreamCopy<'_> {
         let nodes = [own_name.to_owned(), snapshot.leader.map(|leader| leader.node).unwrap_or_default()];
         let divergence = Divergence { nodes, from, ballot: self.checkpoint.ballot() };
         match snapshot.term {
-            // Only an operator's resolve lets this replica give up its events.
+            // An operator has resolved the divergence, so this replica may start again empty, at sequence 0.
             Some(theirs) if divergence.is_resolved_by(theirs.term.ballot) => Step::After(Next::Reset(0)),
             Some(theirs) => Step::Diverged(theirs.term.id, divergence),
+            // A leader of an earlier release sends no term. The id 0 stands for none.
             None => Step::Diverged(0, divergence),
         }
     }
@@ -218,10 +223,10 @@ impl StreamCopy<'_> {
 
     /// Returns the sequence up to which this replica has the same events as the leader.
     ///
-    /// A binary search finds it: each event includes its publication time, so histories that have diverged
-    /// never match again.
+    /// Each event includes its publication time, so histories that have diverged never match again. A binary
+    /// search therefore works: if a few events match, so do all before them.
     async fn common_end(&mut self, rpc: &Rpc, snapshot: &Snapshot) -> Result<Sequence, Error> {
-        // The events before `unknown` match, and the first event after it differs or is missing.
+        // The events below `unknown.start` match. The event at `unknown.end` differs or is missing.
         let mut unknown = self.comparable_events(snapshot)?;
         // Begin with the last few events. If they match, the search is over.
         let mut probe_end = unknown.end;
@@ -239,6 +244,7 @@ impl StreamCopy<'_> {
 
     /// Returns the sequences of this replica's events, without those beyond the leader's end.
     fn comparable_events(&self, snapshot: &Snapshot) -> Result<Range<Sequence>, Error> {
+        // A leader of an earlier release doesn't say where its events end, so use the snapshot's end.
         let leader_end = snapshot.term.as_ref().map_or(snapshot.next, |it| it.end);
         let end = self.replica.next_sequence().min(leader_end);
         let start = self.stream.first_sequence()?.min(end);
@@ -256,12 +262,13 @@ impl StreamCopy<'_> {
         let mut from = events.start;
         while from < events.end {
             let Page { first, lengths, bytes } = self.fetch(rpc, snapshot, from..events.end).await?;
-            fill(&mut batch, first, &lengths, &bytes, first);
+            let keep_from = first;
+            fill(&mut batch, first, &lengths, &bytes, keep_from);
             if let Some(difference) = self.first_difference(&batch)? {
                 return Ok(Some(difference));
             }
-            // Events that the leader's retention has removed can't be compared.
             if lengths.is_empty() {
+                // The leader's retention has removed the rest of the range, which counts as matching.
                 break;
             }
             from = batch.end();
@@ -279,6 +286,7 @@ impl StreamCopy<'_> {
     ) -> Result<Page, Error> {
         let response = match &snapshot.term {
             Some(it) => download(rpc, &Ask::Stored { term: it.term.id, from, to }).await.map(Into::into),
+            // A leader of an earlier release sends no term, and can't be asked to stop at `to`.
             None => rpc.ask(&Ask::Events { from }).await,
         };
         let Record::Events { first, mut lengths, bytes } =
@@ -286,7 +294,8 @@ impl StreamCopy<'_> {
         else {
             return Err(self.gap());
         };
-        lengths.truncate((to - first).max(0) as usize);
+        let max_events = (to - first).max(0) as usize;
+        lengths.truncate(max_events);
         Ok(Page { first, lengths, bytes })
     }
 

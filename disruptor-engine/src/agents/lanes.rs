@@ -76,14 +76,14 @@ impl Lanes {
 
     /// The async version of `publish`.
     pub(super) async fn publish_async<T>(&self, lane: Lane, mut attempt: impl FnMut() -> Option<T>) -> T {
-        let done = wait_for_room(|| {
+        let attempts = wait_for_room(|| {
             // A task counts as waiting only while it is being polled. A task that is never polled again must
             // not block the other lane.
             let _waits =
                 if self.are_used() { Some(Waits::begin(&self.waiting[lane as usize])) } else { None };
             if self.is_turn_of(lane) { attempt() } else { None }
         });
-        let done = done.await;
+        let done = attempts.await;
         if self.are_used() {
             self.count(lane);
         }

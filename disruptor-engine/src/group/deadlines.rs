@@ -44,8 +44,12 @@ impl Deadlines {
         *count -= 1;
         if *count == 0 {
             entry.remove();
-        } else if list.len() > 4 * *count + MAX_STALE_ENTRIES {
+            return;
+        }
+        let is_mostly_stale = list.len() > 4 * *count + MAX_STALE_ENTRIES;
+        if is_mostly_stale {
             list.retain(|sequence| current(*sequence) == Some(until));
+            // An event that has left this deadline and come back is listed twice.
             list.sort_unstable();
             list.dedup();
             list.shrink_to_fit();

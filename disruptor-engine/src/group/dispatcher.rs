@@ -21,10 +21,10 @@ pub(super) use super::deadlines::Millis;
 const FIRST_BACKOFF_MILLIS: Millis = 1_000;
 const MAX_BACKOFF_MILLIS: Millis = 300_000;
 
+/// Returns the delay after this many failures. Each failure after the first makes it four times as long.
 fn backoff(failures: u32) -> Millis {
-    FIRST_BACKOFF_MILLIS
-        .saturating_mul(4_u64.saturating_pow(failures.saturating_sub(1)))
-        .min(MAX_BACKOFF_MILLIS)
+    let factor = 4_u64.saturating_pow(failures.saturating_sub(1));
+    FIRST_BACKOFF_MILLIS.saturating_mul(factor).min(MAX_BACKOFF_MILLIS)
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -188,7 +188,7 @@ impl Changes {
     /// Records that an event was opened, changed or finished.
     #[inline(always)]
     fn record(&mut self, sequence: Sequence) {
-        // The events from the frontier on count as changed anyway.
+        // Later events need no record: they were unread when the tracking began, so all count as changed.
         if sequence < self.frontier {
             self.sequences.insert(sequence);
         }
@@ -388,12 +388,12 @@ impl Dispatcher {
         if key.is_free() || key.holder != lease {
             return None;
         }
-        // The leased events are normally the first in the queue, so `next` is the one after them.
+        // `key.leased` counts the leased events. They are normally the first in the queue, but a returned or
+        // retried event may be among them, so check the phases on both sides of their expected end.
         let previous = key.queue[key.leased - 1];
         let next = *key.queue.get(key.leased)?;
         match self.phases_of(previous, next)? {
             (Phase::Leased { .. }, Phase::Waiting) => Some(next),
-            // Either `next` isn't waiting, or the lease lacks an earlier event, which must go first.
             _ => None,
         }
     }
@@ -462,7 +462,8 @@ impl Dispatcher {
     /// a lease, the report is assumed to come from the worker that has the event.
     pub(super) fn report(&mut self, sequence: Sequence, own: Option<u64>, report: Report<'_>) -> bool {
         let Some(&Entry { key, state }) = self.open.get(&sequence) else { return false };
-        if state.deliveries == 0 {
+        let was_delivered = state.deliveries > 0;
+        if !was_delivered {
             return false;
         }
         match state.phase {
@@ -506,13 +507,15 @@ impl Dispatcher {
     /// Applies an ack for an event that another worker has by now, and returns whether it was accepted.
     fn acknowledge_late(&mut self, sequence: Sequence, key: Option<u64>, state: State) -> bool {
         if key.is_none() {
+            // Without a key, there is no order to keep, so the event is finished at once.
             self.acknowledge(sequence);
             return true;
         }
         // Only the first late ack counts.
         let Phase::Leased { lease, until, is_acked: false } = state.phase else { return false };
         self.counts.acknowledged += 1;
-        // The event stays leased, so that the other worker keeps its key.
+        // The other worker may still be handling the event. Keep it leased, so that no third worker gets a
+        // later event of this key meanwhile.
         let phase = Phase::Leased { lease, until, is_acked: true };
         self.set(sequence, Some(State { phase, ..state }));
         true
@@ -545,10 +548,8 @@ impl Dispatcher {
                 return self.give_up(sequence, state, reason);
             }
         }
-        let phase = match delay.unwrap_or(backoff(failures)) {
-            0 => Phase::Waiting,
-            delay => Phase::Delayed { until: now + delay },
-        };
+        let delay = delay.unwrap_or(backoff(failures));
+        let phase = if delay == 0 { Phase::Waiting } else { Phase::Delayed { until: now + delay } };
         self.set(sequence, Some(State { phase, failures, ..state }));
     }
 
@@ -576,6 +577,7 @@ impl Dispatcher {
     pub(super) fn postpone_failed(&mut self, now: Millis) {
         for (sequence, _) in std::mem::take(&mut self.failed) {
             let state = self.open[&sequence].state;
+            // The delay grows with the deliveries, because `give_up` doesn't count the failure.
             let phase = Phase::Delayed { until: now + backoff(state.deliveries) };
             self.set(sequence, Some(State { phase, ..state }));
         }

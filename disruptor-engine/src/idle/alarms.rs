@@ -52,7 +52,9 @@ impl Alarms {
         state.count += 1;
         let key = (deadline, state.count);
         state.wakers.insert(key, waker);
-        if state.wakers.first_key_value().is_some_and(|(first, _)| *first == key) {
+        let is_earliest = state.wakers.first_key_value().is_some_and(|(first, _)| *first == key);
+        if is_earliest {
+            // The alarm thread may be sleeping until a later deadline.
             self.0.changed.notify_one();
         }
         Alarm { queue: Arc::clone(&self.0), key }

@@ -51,6 +51,7 @@ impl Snapshots {
         let has_taken_enough = self.taken >= self.interval_events;
         // A task that skips most events needs snapshots too, because an old one holds up retention.
         let events_since_snapshot = next.abs_diff(self.next);
+        // Divide, because `interval_events * MAX_SKIPPED_INTERVALS` could overflow.
         let has_moved_far = events_since_snapshot / MAX_SKIPPED_INTERVALS >= self.interval_events;
         has_taken_enough || has_moved_far
     }

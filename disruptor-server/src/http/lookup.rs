@@ -26,8 +26,8 @@ pub(super) fn find(app: &App, name: &str) -> Result<Arc<Hosted>, ApiError> {
 
 /// Returns the error that says why no pipeline with this name is open.
 fn explain_absence(app: &App, name: &str) -> ApiError {
-    // Ask this before `is_replicated`. It turns false when this server's replica appears, so in the other
-    // order, both could be false for a replica that appears in between.
+    // When this server's replica appears, `is_replicated` turns true and `may_have` turns false. Ask
+    // `may_have` first: in the other order, both could be false, and an existing pipeline would get a 404.
     let cluster_may_have_it = app.cluster.as_ref().is_some_and(|cluster| cluster.may_have(name));
     if let Some(problems) = app.pipelines.failure(name) {
         return ApiError::problems(StatusCode::SERVICE_UNAVAILABLE, problems);
@@ -55,7 +55,8 @@ fn no_such_pipeline(name: &str) -> ApiError {
         .help(CREATE_HELP)
 }
 
-/// Adds the pipelines that the caller may see to the error for an unknown pipeline.
+/// Adds the names of the pipelines that the caller may see to the error for an unknown pipeline. Adds nothing
+/// if there are too many to list.
 pub(super) fn suggest_pipelines(app: &App, access: &Access, failure: ApiError) -> ApiError {
     let names = app.pipelines.list().into_iter().map(|it| it.pipeline.spec().name.clone());
     let names: Vec<_> = names.filter(|name| access.allows(app, name)).take(MAX_LISTED_NAMES + 1).collect();
@@ -65,8 +66,10 @@ pub(super) fn suggest_pipelines(app: &App, access: &Access, failure: ApiError) -
     failure.help(format!("{CREATE_HELP}, or choose from `{}`", names.join("`, `"))).known(names)
 }
 
-/// Returns a pipeline for a change that only its leader may make. A standby reaches this function only if the
-/// leader has just changed, or if the name is percent-encoded in the URL.
+/// Returns a pipeline for a change that only its leader may make, and fails on a standby.
+///
+/// A standby normally forwards such a request. It gets here only if the leader has just changed, or if the
+/// name is percent-encoded in the URL.
 pub(super) fn find_led(app: &App, name: &str) -> Result<Arc<Hosted>, ApiError> {
     let hosted = find(app, name)?;
     match app.cluster.as_ref().and_then(|cluster| cluster.status(name)) {

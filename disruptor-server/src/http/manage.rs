@@ -36,10 +36,10 @@ fn details(hosted: &Hosted) -> Result<PipelineDetails, ApiError> {
 }
 
 /// Describes a pipeline that the request has created, changed or restored. This never fails, because the
-/// client would take an error for a refusal. Finding the first event needs a file descriptor, which may be
-/// lacking.
+/// client would take an error to mean that nothing has changed.
 pub(super) fn details_after_change(hosted: &Hosted) -> PipelineDetails {
     let pipeline = &hosted.pipeline;
+    // Finding the first event fails if the process has no file descriptor left. An older value must do then.
     let first = pipeline.stream().first_sequence().unwrap_or(pipeline.first_at_opening);
     details_from(hosted, first)
 }
@@ -292,16 +292,16 @@ pub(super) async fn stop(
     let hosted = find_led(&app, &pipeline)?;
     check_switch(&hosted)?;
     let stopped = blocking(move || {
-        let busy = hosted.pipeline.stop_and_save(STOP_TIMEOUT).map_err(|error| {
+        let busy_stages = hosted.pipeline.stop_and_save(STOP_TIMEOUT).map_err(|error| {
             ApiError::later(format!(
                 "the stages are stopped, but a restart or a failover would start them again: {error}"
             ))
         })?;
         wait_for_notes(&hosted)?;
-        Ok::<_, ApiError>((busy, hosted.pipeline.report()))
+        Ok::<_, ApiError>((busy_stages, hosted.pipeline.report()))
     });
-    let (busy, status) = stopped.await??;
-    Ok(json(if busy.is_empty() { StatusCode::OK } else { StatusCode::ACCEPTED }, &status))
+    let (busy_stages, status) = stopped.await??;
+    Ok(json(if busy_stages.is_empty() { StatusCode::OK } else { StatusCode::ACCEPTED }, &status))
 }
 
 /// The format of a topology.

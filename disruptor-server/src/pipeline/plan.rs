@@ -32,15 +32,16 @@ impl Plan {
                     .map(|problem| problem.within(&place)),
             );
         }
-        let (wrong, pure) = stages::check(definition, &kinds.stages);
-        problems.extend(wrong);
+        // `pure` has the compiled filters and maps.
+        let (stage_problems, pure) = stages::check(definition, &kinds.stages);
+        problems.extend(stage_problems);
         match Flow::read(definition, &kinds.stages.custom, &pure) {
             Ok(flow) => {
                 problems.extend(example_problems(definition, &flow));
                 if problems.is_empty() { Ok(Self { flow, pure }) } else { Err(problems) }
             }
-            Err(wrong) => {
-                problems.extend(wrong);
+            Err(flow_problems) => {
+                problems.extend(flow_problems);
                 Err(problems)
             }
         }
@@ -68,8 +69,8 @@ impl Plan {
             options = options.idle(policy.clone());
         }
         let name = definition.name.as_str();
-        // If the queue exceeds the memory budget, `attach` shrinks that of an existing pipeline, and refuses
-        // any other.
+        // `attach` refuses a queue that exceeds the memory budget. If it gets the name of an existing
+        // pipeline, it shrinks the queue instead.
         let existing_name = has_this_size.then_some(name);
         crate::memory::attach(options, kinds.memory().account(name), existing_name)
             .map_err(|problem| vec![problem])

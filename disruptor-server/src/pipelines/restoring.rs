@@ -77,6 +77,7 @@ impl Hosted {
         match origins(&note).find(|origin| origin.instance == instance) {
             // This pipeline was restored from `instance`, and has its events only up to the backup's end.
             Some(origin) => sequence >= origin.end,
+            // Otherwise it lacks the event if `instance` is certainly another pipeline.
             None => self.instance.is_some_and(|own| instance.contradicts(own)),
         }
     }

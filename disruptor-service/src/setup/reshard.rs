@@ -54,11 +54,13 @@ impl<S> Workers<S> {
     /// Moves the old worker's timer with this id, if it has one, to the worker of this key.
     pub fn move_timer(&mut self, id: u64, key: &impl ShardKey) {
         let worker = worker_of(key, self.new.len());
-        let new = &mut self.new[worker].timers;
-        if self.timers.due(id).is_some() && new.due(id).is_some() {
+        let new_timers = &mut self.new[worker].timers;
+        let both_have_timer = self.timers.due(id).is_some() && new_timers.due(id).is_some();
+        if both_have_timer {
+            // `check_moved_timers` turns this into an error.
             self.collision = Some(id);
         }
-        self.timers.copy_to(id, new);
+        self.timers.copy_to(id, new_timers);
         self.timers.cancel(id);
     }
 
@@ -155,8 +157,8 @@ fn move_old_worker<S: State>(
 /// Returns the counter for `next_id` with which the new workers issue only ids above all old ones. No old
 /// worker has issued more than `most_ids` ids.
 fn new_id_counter(most_ids: u64, old_workers: usize, new_workers: usize) -> u64 {
-    // The workers' ids interleave, so a worker's ids so far are at most its counter times the number of
-    // workers, and its later ids are above that.
+    // The workers' ids interleave. With the counter `n`, the ids so far are at most `n * workers`, and all
+    // later ids are higher. So find the lowest `n` with `n * new_workers >= highest_id`.
     let highest_id = most_ids * old_workers as u64;
     highest_id.div_ceil(new_workers as u64)
 }

@@ -71,8 +71,10 @@ struct Extremes {
 impl Extremes {
     fn of<D: Declaration>(checks: &Checks<D>, disk: &Disk) -> Self {
         let run = |offset: i64| replay(checks, disk, disk.log.len(), now() + offset);
-        let past = [-EXTREME_NANOS, -EXTREME_NANOS - 7 * DAY_NANOS].map(run);
-        let future = [EXTREME_NANOS, EXTREME_NANOS + 7 * DAY_NANOS].map(run);
+        // The two dates of a side are a week apart, so that they have the same weekday and time of day.
+        let week = 7 * DAY_NANOS;
+        let past = [-EXTREME_NANOS, -EXTREME_NANOS - week].map(run);
+        let future = [EXTREME_NANOS, EXTREME_NANOS + week].map(run);
         Self { past, future }
     }
 
@@ -118,7 +120,8 @@ impl Suspect {
             if past == future {
                 continue;
             }
-            // The two dates of one side must agree, because otherwise the result may simply contain the date.
+            // The results differ, but perhaps only because they contain the date. Rule that out by finding a
+            // side on which two dates give the same result.
             if past == other_past {
                 return Some(Self { entry, measure, stable: Stable::InPast(past) });
             }
@@ -144,7 +147,8 @@ impl Suspect {
     fn examine(&self, result: impl Fn(i64) -> Results) -> Result<(), Found> {
         let flip_offset = self.find_flip_offset(&result);
         for doublings in 0..MAX_MARGINS {
-            // Date the log slightly after the flip, and wait for the real clock to catch up.
+            // Date the log so that it behaves as in the future for only `margin` longer. A stage that reads
+            // the real clock then flips while this function waits.
             let margin = PRECISION_NANOS << doublings;
             let start = now() + flip_offset + margin;
             let before = result(start);
@@ -158,8 +162,8 @@ impl Suspect {
         Ok(())
     }
 
-    /// Finds by bisection the offset of the log's date from the real clock at which the result flips, that
-    /// is, stops being like the past's. Returns an offset just after the flip.
+    /// Finds by bisection the date of the log at which the result flips. Returns a date just after that, as
+    /// an offset from the real clock. `result` replays the log as if it had begun at the given time.
     fn find_flip_offset(&self, result: &impl Fn(i64) -> Results) -> i64 {
         let mut early = -EXTREME_NANOS;
         let mut late = EXTREME_NANOS;
@@ -182,6 +186,7 @@ impl Suspect {
         result: impl Fn() -> Results,
     ) -> Result<(), Found> {
         loop {
+            // Read the clock first, so that the last result is computed after the deadline.
             let is_last = Instant::now() >= deadline;
             let after = result();
             if after != *before {

@@ -60,9 +60,10 @@ impl Services<'_> {
     #[must_use]
     pub fn states<S: State>(&self) -> Vec<S> {
         let states = Arc::new(Mutex::new(Vec::new()));
-        let found = Arc::clone(&states);
+        let collected = Arc::clone(&states);
+        // Each worker passes its state to this function, which keeps a clone if the state is an `S`.
         let read: ReadState =
-            Arc::new(move |state: &dyn Any| lock(&found).extend(state.downcast_ref::<S>().cloned()));
+            Arc::new(move |state: &dyn Any| lock(&collected).extend(state.downcast_ref::<S>().cloned()));
         for service in &self.0 {
             service.read_states(&read);
         }
@@ -81,12 +82,14 @@ pub(super) fn interleave(random: &mut Random, members: &[&dyn Member], cases: Ve
     let mut cases: Vec<VecDeque<Step>> = cases.into_iter().map(|Case(steps)| steps.into()).collect();
     let mut steps = Vec::new();
     while cases.iter().any(|case| !case.is_empty()) {
+        // A random service takes up to five of its own steps.
         let index = random.number(0..members.len() as u64) as usize;
         let count = cases[index].len().min(random.number(1..6) as usize);
         steps.push(Step::Service(members[index].name().to_owned()));
         steps.extend(cases[index].drain(..count));
         for target in members[index].targets() {
             let target = target.name().to_owned();
+            // Half of the time, the channel delivers a batch. Otherwise it has a fault, or does nothing.
             match random.number(0..10) {
                 0..5 => steps.push(Step::Send(target, Fate::Delivered)),
                 5 => steps.push(Step::Send(target, Fate::AnswerLost)),

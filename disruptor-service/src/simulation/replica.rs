@@ -65,6 +65,7 @@ impl Written {
             Self::Session(entry, caller) => Entry::Session(*entry, caller.as_ref().map(Caller::as_str)),
             Self::Received(pairs) => Entry::Received(pairs),
             Self::Delivered(target, count) => {
+                // With `handled: 0`, the entry makes no claim about how far the stages had got.
                 Entry::Channel(ChannelEntry::Delivered { target, count: *count, handled: 0 })
             }
             Self::Other(entry) => *entry,
@@ -116,7 +117,8 @@ impl Source for Stored<'_> {
         mut meets: impl FnMut(Sequence, Entry<'_>) -> bool,
     ) -> Result<Option<Sequence>, Failure> {
         let mut entries = (0..).zip(&self.disk.log).skip(from.max(0) as usize);
-        Ok(entries.find(|(sequence, logged)| meets(*sequence, logged.written.entry())).map(|it| it.0))
+        let found = entries.find(|(sequence, logged)| meets(*sequence, logged.written.entry()));
+        Ok(found.map(|(sequence, _)| sequence))
     }
 }
 

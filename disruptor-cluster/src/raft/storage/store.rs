@@ -71,8 +71,8 @@ pub(crate) struct Store {
     pub(crate) salvaged: Option<SalvagedEnd>,
 }
 
-/// Whether a stored checkpoint is from another disk, or its replica's directory was copied without the
-/// node's. `fresh` has the current id of the disk, and the current birth times of both directories.
+/// Whether the `stored` checkpoint is from another disk, or from a replica whose directory alone was copied.
+/// A copied directory has a new birth time. `fresh` has the current disk id and birth times.
 fn is_from_copy(stored: &Checkpoint, fresh: &Checkpoint) -> bool {
     let [stored_node_birth, stored_replica_birth] = stored.births;
     let [node_birth, replica_birth] = fresh.births;
@@ -109,6 +109,7 @@ impl Site {
     /// whether the log is damaged, which only opening the replica again can repair.
     pub(crate) fn scrub(&self, machine: &Shared, report: &mut dyn FnMut(String)) -> io::Result<bool> {
         let stored = lock(&machine.stored);
+        // A closed replica has no checkpoint in memory.
         let Some(checkpoint) = &*stored else { return Ok(false) };
         if self.checkpoint().is_err() {
             self.write_checkpoint(checkpoint)?;
@@ -164,7 +165,8 @@ impl Site {
             return self.renew(&Checkpoint { past: stored.past, ..fresh }, Some(reason), report);
         }
         if stored.births != fresh.births {
-            // The node's whole directory may be a copy. The node itself decides that for all its replicas.
+            // The node's own directory has a new birth time. The node deals with that for all its replicas,
+            // so only store the new times.
             stored.births = fresh.births;
             self.write_checkpoint(&stored)?;
         }
@@ -311,10 +313,10 @@ impl Site {
 
     /// Undoes or finishes an interrupted [`restart`](Self::restart), if there is one.
     fn resume_restart(&self, report: &mut dyn FnMut(Line)) -> io::Result<()> {
-        // An empty directory doesn't count, because the application may have created it again.
+        // After the old stream has moved aside, the application may have created an empty directory here.
         let is_stream_in_place = has_entries(&self.directory)?;
         if is_stream_in_place {
-            // The vote of a prepared replica would become stale.
+            // Undo the restart. This replica may vote again, and a prepared one would keep the older vote.
             return self.discard_next();
         }
         self.finish_restart(report)
@@ -419,8 +421,9 @@ impl Site {
         // The replica's directory is new. With the old birth time, it would look like a copy.
         let [node_birth, _] = old.births;
         let births = [node_birth, self.storage.world.birth(&self.raft())];
-        // The empty stream has none of the old one's dead letters, and can get events only from Raft.
+        // `past` says where the events come from. The empty stream can get them only from Raft's history.
         let past = old.history.map_or(Past::Nothing, Past::Raft);
+        // The dead letters stay behind in the old stream.
         let applied = Applied { dead_letters: 0, ..old.applied.clone() };
         self.write_checkpoint(&Checkpoint { births, past, applied, ..*old })
     }
@@ -474,6 +477,7 @@ impl Store {
         let replica = self.replica;
         let committed = self.stream.committed();
         if self.salvaged.is_some() {
+            // `self.salvaged` only says where those events end, so read the former logs again.
             let salvaged = site.unblock(move |site| site.salvage_logs(replica, committed)).await;
             for batch in salvaged.iter().flat_map(|it| &it.batches) {
                 machine.stream.commit(batch).map_err(io::Error::other)?;
@@ -490,13 +494,15 @@ impl Store {
     pub(crate) fn close(self, release: impl FnOnce()) {
         let Self { stream, machine, .. } = self;
         machine.stream.detach();
-        // The application may be waiting for events that will never be committed here.
-        if stream.next_sequence() > stream.committed() {
+        let has_uncommitted_events = stream.next_sequence() > stream.committed();
+        if has_uncommitted_events {
+            // They will never be committed here. Close early, so that the application stops waiting for them.
             stream.clone().close();
         }
         release();
         // If the checkpoint fails, the next start only applies more entries.
         let _ = machine.checkpoint();
+        // Nothing may write the checkpoint from now on.
         *lock(&machine.stored) = None;
         machine.log.wal().close();
         drop(lock(&machine.source).take());

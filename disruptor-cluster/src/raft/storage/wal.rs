@@ -153,7 +153,9 @@ fn journal_options(directory: &Path, from: Sequence) -> Options {
     let disk = directory.parent().and_then(|parent| rustix::fs::statvfs(parent).ok());
     let disk_bytes = disk.map_or(u64::MAX, |it| it.f_blocks.saturating_mul(it.f_frsize));
     let options = Options::new().start_small(true).fill_disk_closely(true).check(Check::Tail).keep_from(from);
-    options.retention(Retention::Size(KEPT_BYTES.min(disk_bytes / 64)))
+    // The log keeps old files for reuse, but no more than fit into a 64th of the disk.
+    let kept_bytes = KEPT_BYTES.min(disk_bytes / 64);
+    options.retention(Retention::Size(kept_bytes))
 }
 
 /// Joins the chunks since `from` into records, and passes each to `load` with the sequence of its first
@@ -169,14 +171,15 @@ fn read_records(
     while let Some(chunk) = chunks.next_event().map_err(failure)? {
         let (flags, bytes) = chunk.bytes.split_first().ok_or(ErrorKind::InvalidData)?;
         if flags & FIRST != 0 {
-            // A crash may have cut off the record before, which nobody has relied on.
+            // This also drops an earlier record that a crash left incomplete. Nobody has relied on that one.
             record.clear();
             first_chunk = chunk.sequence;
         }
         record.extend_from_slice(bytes);
         if flags & LAST != 0 {
-            let newer = |_| io::Error::other("a newer version wrote its Raft log, so upgrade this server");
-            load(first_chunk, postcard::from_bytes(&record).map_err(newer)?);
+            // The journal has checked the chunks, so a record that can't be decoded isn't damaged.
+            let too_new = |_| io::Error::other("a newer version wrote its Raft log, so upgrade this server");
+            load(first_chunk, postcard::from_bytes(&record).map_err(too_new)?);
         }
     }
     Ok(())
@@ -187,7 +190,13 @@ fn append_chunks(journal: &mut Journal, record: &[u8], is_last_record: bool) -> 
     let chunk_count = record.len().div_ceil(CHUNK_BYTES);
     for (index, chunk) in record.chunks(CHUNK_BYTES).enumerate() {
         let is_last_chunk = index + 1 == chunk_count;
-        let flags = u8::from(index == 0) * FIRST + u8::from(is_last_chunk) * LAST;
+        let mut flags = 0_u8;
+        if index == 0 {
+            flags |= FIRST;
+        }
+        if is_last_chunk {
+            flags |= LAST;
+        }
         let put = |into: &mut Encoder<'_>| {
             into.put(&[flags]);
             into.put(chunk);
@@ -233,8 +242,7 @@ impl Wal {
         Ok((Self { files, open_logs, buffer: Vec::new(), directory, options, erased_at: None }, end))
     }
 
-    /// Appends records with one sync, and returns the log's new end. A suspended log is opened for that, and
-    /// is suspended again if the records have no events while many logs are open.
+    /// Appends records with one sync, and returns the log's new end. A suspended log is opened for that.
     pub(crate) fn write(&mut self, records: &[Record], has_events: bool) -> io::Result<Sequence> {
         let was_suspended = matches!(self.files, Some(Files::Suspended(_)));
         // If the write fails, `files` stays `None`, so that a failed sync is never retried.
@@ -245,7 +253,9 @@ impl Wal {
         self.append_records(&mut journal, records)?;
         let end = journal.next_sequence();
         self.files = Some(Files::Open(journal, counted_as_open));
-        if was_suspended && !has_events && self.open_logs.strong_count() > MAX_OPEN_LOGS {
+        // Each open log holds a clone of `open_logs`. If there are many, an idle log gives its files back.
+        let is_idle = was_suspended && !has_events;
+        if is_idle && self.open_logs.strong_count() > MAX_OPEN_LOGS {
             self.suspend()?;
         }
         Ok(end)
@@ -281,6 +291,7 @@ impl Wal {
         if self.erased_at.is_some_and(|at| at.elapsed() < retention_age / ERASURES_PER_RETENTION_AGE) {
             return Ok(());
         }
+        // Close the journal, because `erase_files` opens it with other options.
         self.suspend()?;
         let suspended = self.files.take().ok_or_else(closed)?;
         drop(suspended);

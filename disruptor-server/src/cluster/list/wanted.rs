@@ -29,7 +29,8 @@ impl Cluster {
         wanted.push(definition);
     }
 
-    /// Declares the configured pipelines that don't exist in the cluster yet.
+    /// Declares the configured pipelines that don't exist in the cluster yet. Tries all of them, and returns
+    /// the first error.
     pub(super) fn declare_wanted(&self) -> Result<(), Refusal> {
         let wanted = lock(&self.state).wanted.clone();
         let mut result = Ok(());
@@ -86,11 +87,13 @@ impl Cluster {
     fn replicate_service_log(&self, local: Arc<Hosted>, configured: &Definition) -> Result<(), Refusal> {
         let mut replicated = local.pipeline.spec().clone();
         replicated.consistency = configured.consistency;
+        // The conversion reopens the stream, so no handle may remain.
         drop(local);
         self.change(&replicated, None, HANDOVER_TIMEOUT).map(drop)
     }
 
-    /// Replicates the pipelines whose restore has failed or was interrupted.
+    /// Replicates the pipelines whose restore has failed or was interrupted. Tries all of them, and returns
+    /// the first error.
     pub(super) fn finish_restores(&self) -> Result<(), Refusal> {
         self.find_hidden_restores();
         let restored = lock(&self.state).restored.clone();
@@ -101,14 +104,14 @@ impl Cluster {
         result
     }
 
-    /// Converts a restored pipeline, unless that is done already, and then marks its restore as finished.
+    /// Converts a restored pipeline from local to replicated if necessary, and marks its restore as finished.
     fn replicate_restored(&self, definition: &Definition) -> Result<(), Refusal> {
         let name = &definition.name;
-        let is_converted = || self.record(name).is_some_and(|own| !own.is_converting);
+        let is_converted = || self.record(name).is_some_and(|record| !record.is_converting);
         if self.pipelines.is_restoring(name) && !is_converted() {
             tracing::debug!(pipeline = name, "continuing an unfinished restore");
             match self.change(definition, None, HANDOVER_TIMEOUT) {
-                // If another pipeline has taken the name, an alert says so.
+                // A conflict means that another pipeline has taken the name. Give up, since an alert says so.
                 Ok(_) | Err(Refusal::Conflict(_)) => {}
                 Err(refusal) => return Err(postponed(name, refusal)),
             }
@@ -143,11 +146,13 @@ fn postponed(name: &str, refusal: Refusal) -> Refusal {
 /// Tells the operator that a change in the configuration has no effect on a pipeline that exists.
 fn log_if_changed(configured: &Definition, listing: &Listing) {
     let name = &configured.name;
-    // A definition without settings accepts any existing pipeline.
+    // A definition without settings accepts any existing pipeline. Its service and its consistency don't
+    // count as settings.
     let mut bare = Definition::new(name);
     bare.service = configured.service.clone();
     bare.consistency = configured.consistency;
-    if *configured != bare && stored(configured).is_ok_and(|text| text != listing.definition) {
+    let has_settings = *configured != bare;
+    if has_settings && stored(configured).is_ok_and(|text| text != listing.definition) {
         log(format_args!(
             "pipeline `{name}` keeps its old definition: to change it, run `disruptor pipeline apply`"
         ));

@@ -64,10 +64,10 @@ impl Beginning {
     }
 
     /// Returns the id of the event just before the first one to read. A reader that receives no event resumes
-    /// with this id. If the request hasn't given that event's time, it is looked up only for a reader that
-    /// `follows` new events.
+    /// with this id. `follows` says whether the reader waits for new events.
     pub(super) fn event_before(&self, hosted: &Hosted, follows: bool) -> LastEvent {
         let sequence = self.sequence - 1;
+        // If the reader resumes, `last` is this very event.
         let mut time = self.last.and_then(|last| last.time);
         if follows && time.is_none() {
             time = hosted.time_of(sequence);
@@ -119,10 +119,11 @@ async fn from_parameters(hosted: &Arc<Hosted>, query: &ReadQuery) -> Result<Star
         return Ok(Start::At(hosted.pipeline.stream().committed()));
     }
     let from = query.from.as_deref().map(parse_from).transpose()?;
-    let has_only_from = since.is_none() && query.key.is_none();
+    let has_since_or_key = since.is_some() || query.key.is_some();
     match from {
-        None if has_only_from => Ok(Start::First),
-        Some(FromNumber::At(sequence)) if has_only_from => Ok(Start::At(sequence)),
+        None if !has_since_or_key => Ok(Start::First),
+        Some(FromNumber::At(sequence)) if !has_since_or_key => Ok(Start::At(sequence)),
+        // `since`, `key` and a count of the last events need the stream's files.
         _ => {
             let hosted = Arc::clone(hosted);
             let key = query.key.clone();
@@ -140,7 +141,8 @@ fn search_start(
 ) -> Result<Start, ApiError> {
     let stream = pipeline.stream();
     if key.is_some() {
-        // Building a missing index can take long, and a reader would hold a permit for filters meanwhile.
+        // Building the index can take long, so do it now. Later, the reader would build it while it holds one
+        // of the few permits to run filters.
         stream.update_index()?;
     }
     let from_sequence = match from {
@@ -157,8 +159,8 @@ fn later_start(from: Option<Sequence>, since: Option<Sequence>, oldest: Sequence
     match (from, since) {
         (None, None) => Start::First,
         (Some(only), None) | (None, Some(only)) => Start::At(only),
-        // `since` leads to the oldest retained event, so removed events may be recent enough too. Let `from`
-        // alone decide, so that a reader whose `from` was removed gets an error.
+        // `since` excludes no retained event, so the reader may want removed events too. Keep its `from`, so
+        // that it gets an error if that event is gone.
         (Some(from), Some(since)) if since <= oldest => Start::At(from),
         (Some(from), Some(since)) => Start::At(from.max(since)),
     }

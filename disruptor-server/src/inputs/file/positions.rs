@@ -93,8 +93,8 @@ impl Positions {
     /// Loads the positions from the file, or returns `None` if there is no such file.
     fn load_file(&self) -> Result<Option<AllKnown>, String> {
         let Some(text) = self.read_file().map_err(|error| error.to_string())? else { return Ok(None) };
-        // The last store may have ended before it had synced the file's name. A power failure would then take
-        // back the numbers of files whose events this run has published.
+        // The last run may have ended before it had synced this file's name, so sync it now. Otherwise a
+        // power failure could lose the input files' numbers, after this run has used them in event ids.
         files::sync_parent(&self.file)
             .map_err(|error| format!("cannot sync {}: {error}", self.file.display()))?;
         serde_json::from_slice(&text).map(Some).map_err(|error| self.unreadable(&error))

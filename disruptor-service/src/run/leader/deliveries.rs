@@ -20,13 +20,14 @@ pub(crate) struct DeliveryWriter {
 }
 
 impl DeliveryWriter {
-    /// Makes the gate refuse the calls of clients while a channel is full, and logs how many messages the
-    /// receivers have confirmed. It logs once per `DELIVERED_INTERVAL`, or at once if a channel is full, but
-    /// never while its previous entries are in flight.
+    /// Logs how many messages the receivers have confirmed, if that is due. While a channel is full, it also
+    /// makes the gate refuse the calls of clients.
     pub(crate) fn write<R>(&mut self, gate: &Gate<R>, ports: &Ports, max_backlog: usize) {
         let refusal = ports.channels.refusal(max_backlog);
-        let is_due = refusal.is_some() || self.written_at.is_none_or(|at| at.elapsed() >= DELIVERED_INTERVAL);
+        let is_channel_full = refusal.is_some();
+        let is_due = is_channel_full || self.written_at.is_none_or(|at| at.elapsed() >= DELIVERED_INTERVAL);
         gate.refuse_clients(refusal);
+        // The previous entries must be processed or lost before new ones are written.
         self.in_flight.take_if(|receipt| !gate.is_in_flight(receipt));
         if is_due && self.in_flight.is_none() {
             self.write_now(gate, ports);
@@ -40,6 +41,7 @@ impl DeliveryWriter {
         if confirmations.is_empty() {
             return None;
         }
+        // Each entry also serves as proof of how far the stages have got.
         let handled = gate.processed();
         let mut entries = Vec::new();
         for (target, count) in &confirmations {
