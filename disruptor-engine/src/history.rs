@@ -112,8 +112,8 @@ impl StreamCore {
         rolled_back
     }
 
-    /// Drops what a consumer still holds of the events from `end` on, such as outcomes or a group's leases,
-    /// although its position and its state aren't ahead.
+    /// Rolls back a consumer whose position and state aren't beyond `end`. It may still hold outcomes for the
+    /// lost events or, if it is a group, leases on them.
     fn limit_consumer_not_ahead(self: &Arc<Self>, named: &Named, end: Sequence) -> Result<(), Error> {
         let rolled_back = self.unload_and_roll_back(named, 0..end);
         // Ignore a group's failure, so that a full disk doesn't keep the stream from opening.

@@ -101,6 +101,8 @@ impl Writer {
         if self.frame == Frame::ServerSent {
             put(into, &[b"id: ", digits, b"\ndata: "]);
         } else if self.frame == Frame::Array {
+            // Every event but the array's first gets a comma. Compare sequences rather than keep a flag,
+            // because a reader may write the first event more than once.
             let first = *self.first.get_or_insert(sequence);
             if sequence != first {
                 into.extend_from_slice(b",");

@@ -30,10 +30,12 @@ impl Taken {
         Self(first.into())
     }
 
-    /// Takes a message, unless another worker has taken it.
+    /// Takes a message for the calling worker. Returns false if it is already taken.
+    ///
+    /// The counter is the first sequence that isn't taken. Every worker sees all messages in order, so the
+    /// worker that moves the counter past a message owns that message.
     fn take(&self, sequence: Sequence) -> bool {
-        // Relaxed: the message itself is passed through the ring or the stream. Every worker sees all
-        // messages in order, so the worker that advances the counter owns the message.
+        // Relaxed: the message itself is passed through the ring or the stream.
         let is_taken = self.0.load(Ordering::Relaxed) > sequence;
         if is_taken {
             return false;
@@ -104,8 +106,8 @@ impl<M: MessageType> Route<M> {
         self.own.clear();
     }
 
-    /// Like [`settle`](Self::settle), for the messages below this position. A later message that this worker
-    /// has taken must stay in `own`, because it awaits its retry, and no other worker will take it.
+    /// Forgets the messages below `position` that this worker has taken, because they won't be redelivered.
+    /// Later ones stay in `own`: they await their retry, and no other worker will take them.
     pub(super) fn settle_before(&mut self, position: Sequence) {
         self.own.retain(|sequence| *sequence >= position);
     }

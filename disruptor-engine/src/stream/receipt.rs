@@ -26,22 +26,23 @@ pub struct Receipt {
 
 impl Receipt {
     /// Returns the receipt of a call that published `events` events, starting at the sequence `first`.
-    /// `first` is `None` if all events were duplicates, and `known` may then name one of the originals.
+    /// If no event is new, `first` is `None`. `existing` may then name an event to wait for instead, such as
+    /// the original of a duplicate.
     #[inline]
     pub(super) fn new(
         core: &Arc<StreamCore>,
         epoch: usize,
         first: Option<Sequence>,
         events: usize,
-        known: Option<Sequence>,
+        existing: Option<Sequence>,
     ) -> Self {
-        let (sequence, events) = match (first, known) {
+        let (last, events) = match (first, existing) {
             (Some(first), _) => (first + events as Sequence - 1, events),
-            // Nothing is new, so the receipt stands for the original, or else for the last committed event.
-            (None, Some(known)) => (known, 0),
+            (None, Some(existing)) => (existing, 0),
+            // There is nothing to wait for, so the receipt stands for the last committed event.
             (None, None) => (core.signal.committed() - 1, 0),
         };
-        Self { core: Some(Arc::clone(core)), epoch, sequence, events }
+        Self { core: Some(Arc::clone(core)), epoch, sequence: last, events }
     }
 
     /// Like [`new`](Self::new), but stores the receipt in `old`. A receipt of the same stream is updated in
@@ -96,7 +97,8 @@ impl Receipt {
     /// Returns the sequence below which the call's events are committed, and not lost.
     fn committed_end(&self, core: &StreamCore) -> Sequence {
         let committed = core.signal.committed();
-        // Read the loss last. It is recorded before other events are committed with the lost sequences.
+        // Read the loss after the commits. New events may have been committed under the sequences of lost
+        // ones, but the loss is always recorded before that.
         match core.signal.lost_from(self.epoch) {
             Some(first_lost) => first_lost.min(committed),
             None => committed,
@@ -220,10 +222,11 @@ impl Receipt {
     /// Returns the event's sequence once it is committed, or an error if it never will be. Returns `None`
     /// while the event may still be committed.
     fn result(&self, core: &StreamCore) -> Option<Result<Sequence, CommitError>> {
-        // The order of these three reads matters. Read the end first, so that the last commit isn't missed.
+        // Read the end before the commits. Otherwise a last commit between the two reads would be missed.
         let ended = core.signal.has_ended();
         let is_committed = core.signal.committed() > self.sequence;
-        // Read the loss last. It is recorded before another event is committed with the same sequence.
+        // Read the loss after the commits. A new event may have been committed under the sequence of a lost
+        // one, but the loss is always recorded before that.
         if core.signal.is_lost(self.epoch, self.sequence) {
             return Some(Err(CommitError::Lost));
         }

@@ -72,13 +72,16 @@ pub(super) async fn list_backup_sources(State(app): State<Shared>) -> Result<Res
     Ok(json(StatusCode::OK, &sources.await?))
 }
 
-/// Returns the targets of each pipeline that is open, is among the cluster's `replicated` ones, or has failed
-/// to open. The first of these three sources that has the pipeline counts. The caller holds the change lock.
+/// Returns the targets of each pipeline. The caller holds the change lock.
+///
+/// The open pipelines come first. The cluster's `replicated` pipelines, and then those that have failed to
+/// open, only add the names that are still missing.
 fn targets_by_pipeline(
     app: &Shared,
     replicated: BTreeMap<String, Option<Definition>>,
 ) -> BTreeMap<String, Vec<String>> {
-    // A failover doesn't take the lock, so the failures are read both before and after the open pipelines.
+    // A failover doesn't take the lock, so it can move a pipeline between the failed and the open ones right
+    // now. Read the failures both before and after the open pipelines, so that such a pipeline isn't missed.
     let mut failures = app.pipelines.failures();
     let open = app.pipelines.list();
     failures.extend(app.pipelines.failures());
@@ -216,7 +219,8 @@ fn caller(request: &Request) -> Caller {
 
 /// Streams the records of an export. A standby forwards the request to the leader.
 async fn respond(app: Shared, name: &str, request: Request, export: Export) -> Result<Response, ApiError> {
-    // The leader of `owner` must answer. The stages of a service's outputs run on the leader of its log.
+    // `owner` is the pipeline whose leader must answer. For the outputs of a replicated service, that is the
+    // service's log, because the stages of the outputs run on the log's leader.
     let service = replicated_service(&app, name)?;
     let owner = service.as_deref().unwrap_or(name);
     let caller = caller(&request);
@@ -309,7 +313,8 @@ impl Sending {
                 piece.bytes
             }
         };
-        // A large event or snapshot is already in memory. Other requests must make room for it.
+        // A large event or snapshot makes a piece exceed `RECORD_BYTES`. The piece is already in memory, so
+        // count it without waiting for room in the budget.
         self.memory.resize(bytes.len().max(RECORD_BYTES).saturating_mul(COPIES));
         Some((Ok(bytes.into()), self))
     }
@@ -405,7 +410,7 @@ pub(super) async fn restore_pipeline(
         Ok(unpacker) => unpacker,
         Err(failure) => {
             if !query.check {
-                // A client that is still sending may see only a broken connection.
+                // Log the reason, because a client that is still sending may see only a broken connection.
                 log(format_args!(
                     "cannot restore `{}`: {}",
                     pipeline.escape_debug(),
@@ -506,8 +511,8 @@ fn catch_up_for_restore(app: &Shared, definition: &Definition, is_local: bool) -
     let Some(cluster) = &app.cluster else { return Ok(()) };
     let has_replica = cluster.has(&definition.name);
     if has_replica {
-        // The replica would cause a 409, on which a client that skips existing pipelines relies. But the
-        // pipeline may have been deleted, so fail if the list can't be read.
+        // The replica may be left over from a deleted pipeline. It would cause a wrong 409, and the client
+        // might then skip the pipeline. So fail if the list can't be read.
         cluster.catch_up(&definition.name, ACTION)?;
     } else if definition.is_replicated() && !is_local {
         // Another server may have created the pipeline. Ignore errors, because without a replica, a restore

@@ -77,14 +77,15 @@ impl Delivery {
 
 /// Returns the event's id for deduplication. The id is the same for every target and every retry.
 ///
-/// A pipeline that is deleted and recreated restarts at sequence 0, so the id includes the event's time. An
-/// event that was itself routed here may share its time with the rest of its batch, so a hash of its existing
-/// id is added.
+/// The id includes the event's time, because a pipeline that is deleted and recreated restarts at sequence 0.
 pub(super) fn delivery_id(source: &str, event: &Event<'_>) -> String {
     let time = event.time().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
-    let Some(id) = event.id().filter(|id| id.starts_with(ID_PREFIX)) else {
+    let id_from_routing = event.id().filter(|id| id.starts_with(ID_PREFIX));
+    let Some(id) = id_from_routing else {
         return format!("{source}/{}/{time:x}", event.sequence);
     };
+    // An event that was routed here keeps its original time, which other events of its batch may share. The
+    // time then doesn't tell them apart, so add a hash of the event's id.
     let digest = u64::from_be_bytes(*Sha256::digest(id).first_chunk().expect("it has 32 bytes"));
     format!("{source}/{}/{time:x}/{digest:x}", event.sequence)
 }

@@ -98,7 +98,8 @@ pub fn decode_input<D: Declaration>(
     }
 }
 
-/// Decodes a reply into its default value or, without one, into the reply of a new event.
+/// Decodes a reply. Decoding overwrites an existing value, so this starts from `default`. If that is `None`,
+/// it starts from the reply field of a new event.
 ///
 /// # Errors
 /// Returns the error of the reply's [`Decode`].

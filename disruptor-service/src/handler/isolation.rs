@@ -56,8 +56,8 @@ fn mix(hash: u64, value: u64) -> u64 {
 
 impl Guard {
     pub(crate) fn new(isolation: Option<Arc<dyn Isolation>>, stage: &str) -> Self {
-        let stage = stage.bytes().map(u64::from).fold(FNV_OFFSET_BASIS, mix);
-        Self { isolation, stage }
+        let name_hash = stage.bytes().map(u64::from).fold(FNV_OFFSET_BASIS, mix);
+        Self { isolation, stage: name_hash }
     }
 
     /// Runs a handler for an input, a timer or an effect. Returns an error if the handler panics, or if it
@@ -76,9 +76,9 @@ impl Guard {
 
     /// Like [`run`](Self::run), for the code that copies or saves the stage's state.
     pub(crate) fn save<T>(&self, call: impl FnOnce() -> T) -> Result<T, String> {
-        // Saving needs an id that differs from that of the stage's handler.
-        let handler = !self.stage;
-        self.isolate(handler, None, call)
+        // `self.stage` is the id of the stage's handler. Inverting its bits gives saving an id of its own.
+        let saving_id = !self.stage;
+        self.isolate(saving_id, None, call)
     }
 
     /// Runs `call`, and turns a panic into an error. The isolation, if there is one, is told before and

@@ -22,8 +22,10 @@ const SAMPLED_ENTRIES: Sequence = 4_096;
 const MAX_SAMPLES: usize = 64;
 const MAX_SAMPLE_BYTES: usize = 16 << 10;
 
-/// Returns the stages that must run to find out which workers get a call, as indices into `D::STAGES`. These
-/// are the shards that route by key and follow only plain stages, and those plain stages. There may be none.
+/// Returns the stages that must run to find out which workers get a call, as indices into `D::STAGES`.
+///
+/// A shard that routes by key is included if all its upstream stages are plain. Those stages are then
+/// included too, because they may compute the key. The result may be empty.
 fn routing_stages<D: Declaration>() -> Vec<usize> {
     let mut needed = Vec::new();
     for row in 0..D::TOPOLOGY.stages.len() {
@@ -133,8 +135,8 @@ pub(crate) fn sample<D: Declaration>(
     inputs.into_iter().map(route).collect()
 }
 
-/// Returns the names of the shards in which this build sends one of the snapshot's sample inputs to another
-/// worker than the snapshot has recorded. A name may occur several times.
+/// Routes the snapshot's sample inputs with this build. Returns the names of the shards in which an input now
+/// reaches a different worker than the snapshot recorded. A name may occur several times.
 pub(super) fn rerouted<D: Declaration>(
     recipe: &Recipe<D>,
     snapshot: &Snapshot,
@@ -144,7 +146,8 @@ pub(super) fn rerouted<D: Declaration>(
     let stages = routing_stages::<D>();
     let mut rerouted = Vec::new();
     let Some(mut router) = Machine::router(recipe, &stages) else { return rerouted };
-    // A sample names each shard by its id in the manifest, and the router by its name in this build.
+    // A sample has each shard's id in the manifest, while the router returns its name in this build. Their
+    // workers are comparable if both mean the same shard, and it wasn't resharded since the snapshot.
     let is_comparable = |id: &str, name: &str| {
         let mut with_id = manifest.stages.iter().filter(|stage| stage.id == id);
         with_id.any(|stage| has_name(stage, name, config) && has_same_workers(stage, snapshot))

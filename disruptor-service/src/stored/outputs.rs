@@ -62,14 +62,15 @@ impl<'a> Output<'a> {
     #[inline]
     pub(crate) fn encode(&self, into: &mut Vec<u8>) {
         into.extend(self.sequence.to_le_bytes());
-        let key_length = match self.recipient {
+        // Without a key, this field holds a tag for the kind of recipient. The tags are the largest numbers.
+        let key_length_or_tag = match self.recipient {
             Recipient::Stream(Some(key)) => key.len() as u32,
             Recipient::Stream(None) => NO_KEY,
             Recipient::Session(_) => PRIVATE,
             Recipient::Service(_) => TO_SERVICE,
             Recipient::Schedule => SCHEDULE,
         };
-        into.extend(key_length.to_le_bytes());
+        into.extend(key_length_or_tag.to_le_bytes());
         into.extend((self.payload.len() as u32).to_le_bytes());
         match self.recipient {
             Recipient::Stream(Some(key)) => into.extend_from_slice(key.as_bytes()),
@@ -85,9 +86,9 @@ impl<'a> Output<'a> {
     pub(crate) fn decode(bytes: &'a [u8]) -> Option<(Self, usize)> {
         let mut fields = Fields(bytes);
         let sequence = fields.i64()?;
-        let key_length = fields.u32()?;
+        let key_length_or_tag = fields.u32()?;
         let payload_length = fields.u32()?;
-        let recipient = match key_length {
+        let recipient = match key_length_or_tag {
             NO_KEY => Recipient::Stream(None),
             PRIVATE => Recipient::Session(Session(fields.u64()?)),
             TO_SERVICE => Recipient::Service(str::from_utf8(fields.bytes()?).ok()?),
@@ -137,6 +138,7 @@ impl Written {
         let first = stream.first_sequence().map_err(unavailable)?;
         match last_output_since(stream, first)? {
             Some(last) => Ok(Self::UpTo(last)),
+            // The stream holds no output. Sequences start at 0, so `first` is how many events came before.
             None => Ok(Self::Count(first.unsigned_abs())),
         }
     }
@@ -325,8 +327,8 @@ impl OutputWriter {
                 self.has_reached_tail = true;
                 stored.payload_hash != hashes::add(0, payload)
             }
-            // `tail` has only the newest stored outputs. Until the replay has found one of them, this output
-            // may just be older than those.
+            // `tail` has only the newest stored outputs, so an older output can't be found there. A missing
+            // output is therefore a mismatch only once the replay has reached `tail`.
             None => self.has_reached_tail,
         };
         if is_mismatch {

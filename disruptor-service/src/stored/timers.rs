@@ -49,7 +49,8 @@ impl Due {
         if self.first() > now || self.first() == NEVER {
             None
         } else if self.plain < self.call {
-            // A tick stops short of the first scheduled call, so that later timers wait for that call.
+            // A tick fires every plain timer that is due by its time. Keep that time below the first
+            // scheduled call's, so that no later timer fires ahead of the call.
             let just_before_call = self.call - 1;
             Some(Firing::Tick(now.min(just_before_call)))
         } else {
@@ -173,13 +174,14 @@ impl Timers {
     }
 
     /// Removes the scheduled call with this id, because its entry has reached the worker. Returns the call's
-    /// due time.
+    /// due time, or `None` if no scheduled call has this id.
     pub(crate) fn arrive(&mut self, id: u64) -> Option<u64> {
         let due = self.due(id)?;
         if !self.calls.contains_key(&Timer { due, id }) {
             return None;
         }
         self.cancel(id);
+        // `due_of_scheduled` needs the latest due time that has arrived, to stop endless chains of calls.
         self.arrived = self.arrived.max(due);
         Some(due)
     }
@@ -187,10 +189,12 @@ impl Timers {
     /// Copies the timer with this id to another worker. If both have such a timer, `other` ends up with the
     /// earlier one.
     pub(crate) fn copy_to(&self, id: u64, other: &mut Self) {
-        if let Some(due) = self.due(id)
-            && other.due(id).is_none_or(|other_due| due < other_due)
-        {
-            other.set(id, due, self.calls.get(&Timer { due, id }).cloned());
+        let Some(due) = self.due(id) else { return };
+        if other.due(id).is_none_or(|other_due| due < other_due) {
+            // A plain timer has no input.
+            let input = self.calls.get(&Timer { due, id }).cloned();
+            other.set(id, due, input);
+            // Carry the clock over too, so that the other worker's time isn't behind this one's.
             other.clock = other.clock.max(self.clock);
         }
     }
@@ -263,7 +267,8 @@ pub(crate) struct Offer {
 
 /// Turns the earliest of these due calls into entries for the log, at most `max_calls`.
 ///
-/// `other_due` is when the first timer outside `calls` is due. Calls that are due later get no entry.
+/// `other_due` is when the first timer that isn't among `calls` is due. That timer must fire before any call
+/// that is due later, so such a call gets no entry yet.
 pub(crate) fn entries(mut calls: Vec<DueCall>, other_due: u64, now: u64, max_calls: usize) -> Vec<OwnCall> {
     calls.sort_by_key(|call| call.due);
     calls.retain(|call| call.due <= other_due);

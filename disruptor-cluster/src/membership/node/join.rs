@@ -74,6 +74,7 @@ impl ListPart {
             }
             last_key = member.id().key;
         }
+        // All members fit. The cursor 0 says that no part follows.
         Self { encoded, next_cursor: 0 }
     }
 }
@@ -93,15 +94,16 @@ impl Node {
         }
     }
 
-    /// Sets the seeds' addresses. `problem` is the error of a seed that didn't resolve. `None` clears an
-    /// earlier error of that kind, and keeps any other problem.
-    pub(in crate::membership) fn set_seeds(&mut self, seeds: Vec<SocketAddr>, problem: Option<Error>) {
+    /// Sets the seeds' addresses. `seed_error` is the error of a seed that didn't resolve, if there is one.
+    pub(in crate::membership) fn set_seeds(&mut self, seeds: Vec<SocketAddr>, seed_error: Option<Error>) {
         if self.seeds != seeds {
             self.seeds = seeds;
             self.next_search = self.now;
         }
-        if problem.is_some() || matches!(self.problem, Some(Error::Seed { .. })) {
-            self.problem = problem;
+        // If all seeds resolve, clear an earlier seed error, but keep any other problem.
+        let had_seed_error = matches!(self.problem, Some(Error::Seed { .. }));
+        if seed_error.is_some() || had_seed_error {
+            self.problem = seed_error;
         }
     }
 
@@ -224,7 +226,10 @@ impl Node {
     /// Returns the address of a random node that satisfies `fits`.
     fn any_other(&mut self, fits: impl Fn(&Member<Identity>) -> bool) -> Option<SocketAddr> {
         let count = self.known().filter(|member| fits(member)).count();
-        let chosen = if count == 0 { 0 } else { self.rng.random_range(0..count) };
+        if count == 0 {
+            return None;
+        }
+        let chosen = self.rng.random_range(0..count);
         self.known().filter(|member| fits(member)).nth(chosen).map(|member| member.id().address)
     }
 
@@ -307,11 +312,11 @@ impl Node {
 
     /// Whether this node responds to a hello from `sender`.
     fn may_welcome(&self, sender: &Identity) -> bool {
-        // A response tells a sender with the same name that the name is taken. Only a member has established
-        // its right to the name.
         let has_same_name = sender.key == self.identity().key;
         match self.standing {
             Standing::Member => true,
+            // A welcome would tell a sender with the same name that the name is taken. Only a member has the
+            // right to claim that.
             Standing::Dropped => !has_same_name,
             Standing::Refused | Standing::Left => false,
         }
@@ -380,7 +385,8 @@ impl Node {
     /// Whether this node keeps its name, although a running node has the same one.
     fn keeps_name(&self, namesake: &Identity) -> bool {
         let has_peers = self.swim.num_members() > 0;
-        // If neither node has any peers, the node that started first keeps the name.
+        // Without peers, this node keeps the name only if it started first. A generation begins as the time
+        // of the node's start, so the lower one is the earlier.
         let started_first = self.identity().generation < namesake.generation;
         self.standing == Standing::Member && (has_peers || started_first)
     }
@@ -408,11 +414,11 @@ impl Node {
         self.continue_attempt(token);
     }
 
-    /// Makes this node a member whose generation is above the `recorded` one. Unless it is that already, it
-    /// takes a new identity.
+    /// Makes this node a member. `recorded` is the generation that the cluster has for this node's name, if
+    /// any. The node needs a higher one, because the others prefer the identity with the highest generation.
     fn become_member(&mut self, recorded: Option<u64>) {
-        let is_newer = recorded.is_none_or(|generation| self.identity().generation > generation);
-        if is_newer && self.standing == Standing::Member {
+        let has_higher_generation = recorded.is_none_or(|generation| self.identity().generation > generation);
+        if has_higher_generation && self.standing == Standing::Member {
             return;
         }
         let identity = self.identity().after(recorded.unwrap_or(0));

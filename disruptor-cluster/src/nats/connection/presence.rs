@@ -78,9 +78,10 @@ impl Presence {
         format!("disruptor.{}.{node}.node-ping", self.cluster)
     }
 
-    /// Starts to ping a node, unless another stream already watches that node.
+    /// Returns a watch for a node's exit. All watches of one node share one task that pings it.
     pub(crate) fn watch(&self, node: &str) -> ExitWatch {
         let mut watches = lock(&self.watches);
+        // Forget the nodes that nobody watches any more.
         watches.retain(|_, watch| watch.strong_count() > 0);
         let shared = watches.get(node).and_then(Weak::upgrade).unwrap_or_else(|| {
             let (sender, receiver) = watch::channel(false);
@@ -139,14 +140,15 @@ struct Evidence {
 }
 
 impl Evidence {
-    /// Adds a response that arrived on this connection. Returns whether the node counts as exited.
+    /// Adds the response to a ping, and returns whether the node counts as exited. `is_absent` means that
+    /// NATS has responded with "no responders". `connection` changes whenever we reconnect to NATS.
     fn add(&mut self, is_absent: bool, connection: u64, lease: Duration, now: Instant) -> bool {
         if !is_absent {
             *self = Self { seen_on: Some(connection), absent_since: None };
             return false;
         }
         let absence = now - *self.absent_since.get_or_insert(now);
-        // If we have reconnected since the node last responded, the node may still be reconnecting.
+        // After a reconnect of our own, an absence proves nothing, because the node may be reconnecting too.
         let was_seen_on_this_connection = self.seen_on == Some(connection);
         // After one lease period, the absence no longer counts: the node may have restarted with an older
         // release that never responds to pings.

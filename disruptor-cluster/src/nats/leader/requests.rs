@@ -22,10 +22,9 @@ impl Leading<'_> {
         if self.must_close_for_repair() { Err(error) } else { Ok(()) }
     }
 
-    /// Whether this leader must close its damaged stream for a repair, in which another replica may be able
-    /// to fill the gap.
+    /// Whether this leader must close its damaged stream now, to try to repair it from another replica.
     fn must_close_for_repair(&self) -> bool {
-        // If a replica can take over, the leader continues until it has handed over.
+        // If a replica can take over, the stream stays open until the leader has handed over to it.
         let has_successor = self.voters.successor(self.node.lease(), Instant::now()).is_some();
         // A repair interrupts the clients, so it is due at most once a minute.
         !has_successor && self.node.healing.is_due_on_leader()
@@ -49,8 +48,10 @@ impl Leading<'_> {
         Ok(())
     }
 
-    /// Does what a standby has asked for, and returns the response, if there is one. Of a response that
-    /// becomes a download, this returns the first part, and the standby asks for the others.
+    /// Does what a standby has asked for, and returns the response, if there is one.
+    ///
+    /// A response that may be large is kept in `downloads`. This returns its first part, and the standby gets
+    /// the others with `Ask::Part`.
     fn carry_out(&mut self, ask: Ask, is_paged: bool) -> Result<Option<Bytes>, Error> {
         let size = self.record_size();
         let mut batch = Batch::default();
@@ -74,9 +75,12 @@ impl Leading<'_> {
             }
             Ask::Part { id, offset } => self.downloads.part(id, offset, size).map(Bytes::from),
             Ask::Handover { to } if to != self.node.own_name() && self.has_begun => {
-                self.begin_end(Some(to), self.node.lease() * 4, Next::Open);
+                let limit_for_pending_events = self.node.lease() * 4;
+                self.begin_end(Some(to), limit_for_pending_events, Next::Open);
                 None
             }
+            // Ignore a handover to this node or before it serves, a request for another term, and the
+            // obsolete `Progress`.
             Ask::Handover { .. } | Ask::Stored { .. } | Ask::DeadLetters { .. } | Ask::Progress => None,
         };
         Ok(response)

@@ -57,9 +57,10 @@ impl Notes {
         }
     }
 
-    /// Whether the `earlier` message has left the ring by the time that the slot for `claimed` is claimed.
-    /// Every agent has then passed the messages that are a whole ring earlier.
+    /// Whether the `earlier` message has left the ring, given that a publisher has claimed the sequence
+    /// `claimed`. A claim succeeds only after every agent has passed the slot's previous message.
     fn has_left_ring(&self, earlier: Sequence, claimed: Sequence) -> bool {
+        // `roots` has one entry for each slot.
         let slots = self.roots.len() as Sequence;
         earlier + slots <= claimed
     }

@@ -58,6 +58,7 @@ pub(super) async fn publish_lines(
 ) -> Result<Response, ApiError> {
     let turn = take_turn(&hosted)?;
     let (sender, state) = watch::channel(State::default());
+    // Don't hold lines back from a client that is waiting for their acks.
     let linger = if acknowledges { Duration::ZERO } else { LINGER };
     let app = Arc::clone(app);
     let work = async move {
@@ -81,10 +82,9 @@ async fn respond_with_acks(mut state: watch::Receiver<State>) -> Result<Response
     // failure gets an error status.
     let _ = state.wait_for(|state| state.progress.events > 0 || state.end.is_some()).await;
     let first = state.borrow().clone();
-    // A failure is early as long as the request has stored nothing itself. Duplicates may have been
-    // acknowledged before it, as can happen when the idempotency key is rejected.
-    let is_early = !first.progress.has_new;
-    if is_early {
+    if !first.progress.has_new {
+        // The request has stored nothing, and at most duplicates were acknowledged. So if it has failed, for
+        // example because its idempotency key was rejected, return the failure with its error status.
         result(&first)?;
     }
     let headers = [(CONTENT_TYPE, HeaderValue::from_static("application/x-ndjson")), UNBUFFERED];
@@ -250,6 +250,7 @@ impl Intake<'_> {
     ) -> Result<Arrival, ApiError> {
         let is_holding = self.held.is_some();
         let timeout = async {
+            // Even a sleep of zero can last until the timer's next tick.
             if !linger.is_zero() {
                 tokio::time::sleep(linger).await;
             }
@@ -300,11 +301,12 @@ impl Intake<'_> {
         self.publish_held(None).await
     }
 
-    /// Grows the request's memory to cover these events, and the fields that the request adds to one chunk of
-    /// them.
+    /// Grows the request's memory, so that these events can be published.
     async fn reserve_for(&mut self, events: &Events) -> Result<(), ApiError> {
         // The events are already allocated, so count them without waiting.
         self.memory.charge(self.memory.bytes().max(events.held_bytes()));
+        // Publishing adds the request's fields, such as its key, to each event, one chunk at a time. That
+        // memory isn't allocated yet, so wait for it.
         let chunk_events = events.len().min(self.max_events());
         let field_bytes = self.envelope.field_bytes(chunk_events);
         self.reserve(self.memory.bytes() + field_bytes).await

@@ -44,6 +44,7 @@ impl Stamp {
     /// Whether `head`, the first bytes of a file, could be the start of this event's line.
     fn fits(&self, head: &[u8]) -> bool {
         let expected = format!("{{\"sequence\":{},\"time\":\"{}\"", self.sequence, self.time);
+        // `zip` stops at the shorter of the two, so an empty or partly written file fits too.
         expected.bytes().zip(head).all(|(expected, found)| expected == *found)
     }
 }
@@ -126,9 +127,9 @@ impl Ledger {
         ledger.entries = ledger.own_entries(is_in_stream)?;
         ledger.forget_missing()?;
         ledger.save()?;
-        // A witness is an empty file that shows that a missing ledger was lost, rather than never written.
         let is_in_pipeline_directory = ledger.location.ledger.starts_with(&ledger.location.home);
         if is_in_pipeline_directory {
+            // The witness is an empty file. If the ledger goes missing, it shows that there was one.
             files::add_witness(&ledger.location.ledger);
         }
         Ok(ledger)
@@ -174,11 +175,12 @@ impl Ledger {
         mut is_in_stream: impl FnMut(&Stamp) -> io::Result<Option<bool>>,
     ) -> io::Result<Vec<Entry>> {
         let mut own = Vec::new();
-        // Begin with the newest file, because retention may have removed the events of the older ones. Such a
-        // file counts as this stream's if a newer one does, or if no other stage uses the directory.
-        for entry in entries.into_iter().rev() {
+        let newest_first = entries.into_iter().rev();
+        for entry in newest_first {
             let owns_newer_file = !own.is_empty();
-            let is_own = is_in_stream(&entry.first)?.unwrap_or(owns_newer_file || self.location.is_private);
+            let is_probably_own = owns_newer_file || self.location.is_private;
+            // If retention has removed the file's first event, the stream can't tell, so go by the guess.
+            let is_own = is_in_stream(&entry.first)?.unwrap_or(is_probably_own);
             if is_own {
                 own.push(entry);
             }
@@ -189,18 +191,19 @@ impl Ledger {
 
     /// Returns the entries of the ledger. If the ledger is damaged or missing, this searches the directory.
     fn candidates(&self) -> io::Result<Candidates> {
-        let error = match fs::read(&self.location.ledger) {
+        let read_error = match fs::read(&self.location.ledger) {
             Ok(text) => return self.candidates_from_ledger(&text),
             Err(error) => error,
         };
+        // A ledger counts as lost if it is missing, but its witness shows that it was once written.
         let was_lost = files::check_not_lost(&self.location.ledger).is_err();
         if was_lost {
             Ok(Candidates::Found(self.rebuild(Vec::new())?))
-        } else if error.kind() == ErrorKind::NotFound {
+        } else if read_error.kind() == ErrorKind::NotFound {
             // Nothing shows that the ledger was ever written.
             Ok(Candidates::Found(self.files_of_earlier_release()?))
         } else {
-            Err(error)
+            Err(read_error)
         }
     }
 
@@ -220,15 +223,11 @@ impl Ledger {
     fn files_of_earlier_release(&self) -> io::Result<Vec<Entry>> {
         let is_ledger = |name: &String| name.starts_with('.') && name.ends_with(".ledger");
         let has_other_ledger = self.names()?.iter().any(is_ledger);
-        if self.location.is_private {
-            return self.find_files("");
-        }
-        // Stages can share a configured directory. The files may be those of a stage whose ledger is there,
-        // and they can't be this stage's if it has handled no events.
-        if has_other_ledger || !self.location.has_run {
-            return Ok(Vec::new());
-        }
-        self.find_files("")
+        // In a directory that stages can share, the files count as this stage's only if it has handled
+        // events, and no other stage has its ledger there.
+        let are_own = self.location.is_private || (self.location.has_run && !has_other_ledger);
+        let no_suffix = "";
+        if are_own { self.find_files(no_suffix) } else { Ok(Vec::new()) }
     }
 
     /// Completes the intact `entries` of a damaged or lost ledger with the stage's files in the directory.

@@ -52,7 +52,8 @@ impl<'a> Kind<'a> for &'a FileStage {
         let events = Mutex::new(context.stream.consumer(Start::Live));
         Recipe::new(move || {
             Files::open(location.clone(), &stage, &mut lock(&events)).map_err(|error| {
-                // Opening syncs what an earlier handler has written, so a failure may have lost those lines.
+                // Opening syncs the lines that an earlier handler has written. If it fails, those lines may
+                // be lost, so rewind to write them again.
                 Failure::Rewind(format!("cannot open the files in {}: {error}", location.directory.display()))
             })
         })
@@ -99,8 +100,8 @@ fn is_in_stream(events: &mut Consumer, stamp: &Stamp) -> io::Result<Option<bool>
     }
 }
 
-/// Truncates a file after its last complete line, unless another program has written that line. Returns where
-/// the line ends.
+/// Cuts off whatever follows a file's last complete line, and returns where that line ends. If the line is
+/// another program's, the file stays as it is.
 fn remove_incomplete_line(file: &File) -> io::Result<End> {
     let end = find_end(file)?;
     // The stage writes only events, so any other complete line is another program's.
@@ -211,6 +212,7 @@ impl Files {
             ledger,
             rotate_bytes: stage.rotate.0,
             keep: stage.keep,
+            // This makes the first write apply the limit `keep` to the existing files.
             has_new_file: true,
             current,
             search: None,
@@ -242,10 +244,11 @@ impl Files {
         }
     }
 
-    /// Keeps a search that has just looked for `sequence`, if later events may be in the files too.
+    /// `search` has just looked for `sequence`. This keeps it for the next event, unless no later event can
+    /// be in the files.
     fn prepare_next_search(&mut self, search: Search, sequence: Sequence) {
         if search.has_ended() {
-            // The files end here, so later events can't be in them, and need no search.
+            // The search has read all files, so events after `sequence` can't be in them.
             self.maybe_written_up_to = self.maybe_written_up_to.min(sequence);
         } else if sequence < self.maybe_written_up_to {
             self.search = Some(search);
@@ -313,16 +316,19 @@ impl Handler for Files {
         self.buffer.clear();
     }
 
+    /// Adds the event's line to the buffer, unless the files already have it from before a crash or a
+    /// failure.
     fn take(&mut self, event: &Event<'_>) -> Result<Taken, Failure> {
         let sequence = event.sequence;
-        let start = self.buffer.len();
+        let line_start = self.buffer.len();
+        // Format the line first, because the search compares it with the lines in the files.
         self.writer.write(event, &mut self.buffer);
         let is_in_files = sequence <= self.maybe_written_up_to
-            && self.has_line(sequence, start).map_err(|error| self.failed(&error))?;
+            && self.has_line(sequence, line_start).map_err(|error| self.failed(&error))?;
         if is_in_files {
-            self.buffer.truncate(start);
+            self.buffer.truncate(line_start);
         } else {
-            self.newest = event.sequence;
+            self.newest = sequence;
         }
         Ok(Taken::Passed)
     }

@@ -21,9 +21,12 @@ impl<D: Declaration> Run<D> {
         let processed = self.shared.gate.processed();
         for (port, stall) in ports.effects.iter().zip(&mut *lock(&self.handle.stalls)) {
             let next = port.next();
-            if !ports.signals.leads.get() || next >= processed {
+            // Effects run only on the leader.
+            let has_work = ports.signals.leads.get() && next < processed;
+            if !has_work {
                 *stall = None;
             } else if stall.is_none_or(|known| known.next != next) {
+                // The effect has just got work, or has made progress, so its wait begins now.
                 *stall = Some(Stall { next, since: Instant::now() });
             }
         }
@@ -42,6 +45,8 @@ impl<D: Declaration> Run<D> {
 
     /// If a stuck effect holds up the recovery, tries to turn this run into a side run, which only runs the
     /// effects. On success, returns the effects' ports, with which the caller must start a new main run.
+    ///
+    /// A run that couldn't go live with its present recovery plan is made to end instead.
     pub(crate) fn set_aside_if_stuck(&mut self) -> Option<Arc<[EffectPort]>> {
         if !self.is_recovery_held_up() {
             return None;
@@ -49,7 +54,7 @@ impl<D: Declaration> Run<D> {
         let ports = &self.handle.ports;
         let needs_new_plan = lock(&self.handle.watch).is_premature(self.log.next_sequence());
         if needs_new_plan {
-            // Make this run end instead, so that the supervisor plans the recovery again.
+            // The supervisor then plans the recovery again.
             ports.fail(RunError::Replan);
             return None;
         }
@@ -69,8 +74,10 @@ impl<D: Declaration> Run<D> {
         Self { side_run: Some(Box::new(side_run)), ..self }
     }
 
-    /// Whether the effects in the side run have got as far as this live run was at the supervisor's previous
-    /// turn. Call this once per turn, because each call sets the target for the next one.
+    /// Whether the effects in the side run have caught up with this live run.
+    ///
+    /// This run keeps moving, so the effects need only reach the position that it had at the previous call.
+    /// Call this once in each turn of the supervisor.
     pub(crate) fn has_side_run_caught_up(&mut self) -> bool {
         let ports = &self.handle.ports;
         if self.side_run.is_none() || !ports.is_live.get() {
@@ -82,14 +89,17 @@ impl<D: Declaration> Run<D> {
         ports.effects.iter().all(|effect| effect.next() >= target)
     }
 
-    /// Stops this run gracefully, and ends its side run. It returns [`RunError::Replan`] unless the run has
-    /// failed, so that the supervisor starts a run that has its own effects.
+    /// Stops this run gracefully, and ends its side run, so that one ordinary run can replace both.
+    ///
+    /// The result is always an error: the run's failure, or else [`RunError::Replan`], which makes the
+    /// supervisor start the ordinary run.
     pub(crate) fn end_for_ordinary_run(mut self) -> Result<(), RunError> {
         let shared = Arc::clone(&self.shared);
-        // New queries then wait for the next run, while this one answers those that it has.
+        // In this phase, new queries wait for the next run.
         shared.update(|current| current.status.phase = Phase::Recovering);
         shared.gate.accept_calls(false);
         self.finish_calls(Stop::Graceful);
+        // Answer the queries that are already queued.
         for port in &self.handle.ports.workers {
             port.desk.serve();
         }

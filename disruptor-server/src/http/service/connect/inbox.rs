@@ -147,7 +147,8 @@ impl Inbox {
         context: &mut Context<'_>,
     ) -> Poll<Result<(), End>> {
         while self.offset == self.message.len() {
-            // The library can reuse its buffer only after the message has been dropped.
+            // The message has no more frames. Drop it before the next read, so that the WebSocket library can
+            // reuse its buffer.
             self.message = Bytes::new();
             self.offset = 0;
             let message = ready!(socket.poll_message(peer, context))?;
