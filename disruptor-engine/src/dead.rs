@@ -149,8 +149,8 @@ impl DeadLetters {
         Ok(())
     }
 
-    /// Fails if the memory budget has no room for outcomes. A server charges its index of the dead letters to
-    /// that purpose, so nothing stays reserved here.
+    /// Fails if the memory budget for `Use::Outcomes` is used up. This only probes it with one byte, because
+    /// it is the server that reserves the memory, for its index of the dead letters.
     fn check_budget(&self) -> Result<(), Error> {
         let probe = self.stream.memory().try_reserve(Use::Outcomes, 1).ok_or(Error::TooManyOutcomes)?;
         drop(probe);

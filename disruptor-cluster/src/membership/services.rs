@@ -106,6 +106,7 @@ impl Services {
             pipelines: Arc::default(),
             name_by_change: BTreeMap::new(),
             change_by_name: HashMap::new(),
+            // `about` counts as the first change.
             last: 1,
             removed: 0,
         }
@@ -162,8 +163,9 @@ impl Services {
 
     /// Encodes the changes that the asking node's copy lacks, as many as fit into `room` bytes.
     pub(super) fn part(&self, ask: Ask, room: usize) -> Vec<u8> {
-        // A copy that has missed a removal must begin again, with the whole list.
-        let since = if ask.removed == self.removed { ask.have.min(self.last) } else { 0 };
+        let has_missed_removal = ask.removed != self.removed;
+        // No record describes a removal, so such a copy gets the whole list again: all changes since 0.
+        let since = if has_missed_removal { 0 } else { ask.have.min(self.last) };
         let mut records = Vec::new();
         if since == 0 {
             put_record(&mut records, &about_record(&self.about));
@@ -267,7 +269,8 @@ impl Copied {
         self.apply_records(part)?;
         self.have = head.until;
         self.removed = head.removed;
-        if head.until < head.last {
+        let lacks_later_parts = head.until < head.last;
+        if lacks_later_parts {
             return Ok(Some(false));
         }
         if let Some(complete) = self.coming.take() {

@@ -59,10 +59,11 @@ impl Node {
     /// Creates an empty replica that starts at `first`, because the leader can't bring the existing replica
     /// up to date.
     pub(super) fn reset(&mut self, first: Sequence) -> Result<(), Error> {
-        let old = NatsCheckpoint::read(&self.directory, self.id)?;
+        let old_checkpoint = NatsCheckpoint::read(&self.directory, self.id)?;
         self.remove_replica()?;
-        old.emptied(first).write(&self.directory)?;
+        old_checkpoint.emptied(first).write(&self.directory)?;
         let stream = self.options.clone().first_sequence(first).open(&self.directory)?;
+        // Mark everything below `first` as replicated.
         Ok(Source::new(&stream, REPLICATE)?.confirm(first)?)
     }
 

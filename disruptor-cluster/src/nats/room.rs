@@ -61,14 +61,15 @@ async fn oldest_event_of_leader(rpc: &Rpc, term: u64) -> Option<Sequence> {
 }
 
 impl Room {
-    /// Adjusts the options for opening the stream after its disk was full. Retention may remove the events
-    /// that the leader has removed. A replica that uses its reserve may fill most of the space that a stream
-    /// normally leaves free.
+    /// Adds to the stream's options what `seek` has decided about a full disk.
     pub(super) fn apply(&mut self, options: Options, directory: &Path) -> Options {
-        let options = options.release_before(std::mem::take(&mut self.released));
+        // Retention may remove the events that the leader has removed.
+        let oldest_of_leader = std::mem::take(&mut self.released);
+        let options = options.release_before(oldest_of_leader);
         if self.uses_reserve
             && let Some(space) = space(directory)
         {
+            // Events may fill most of the reserve, which is the space that a stream normally leaves free.
             return options.leave_free(MIN_FREE_BYTES.min(space.reserve_bytes / 4));
         }
         options

@@ -28,11 +28,11 @@ struct Peer {
 impl Peer {
     /// Whether this replica may take over another replica's vote.
     fn may_inherit(&self, lease: Duration, now: Instant) -> bool {
-        // It needs every record that the other may have confirmed, which is the whole log as it was when
-        // this replica appeared.
+        // The old voter may have confirmed any record that the log had when this replica appeared.
         let has_all_records = self.ack.log >= self.appeared.log;
-        // The delay keeps two running nodes with one name from taking turns.
-        has_all_records && now - self.appeared.at >= lease / 2
+        // Without a delay, two running nodes with one name would keep taking the vote from each other.
+        let min_age = lease / 2;
+        has_all_records && now - self.appeared.at >= min_age
     }
 }
 
@@ -170,6 +170,7 @@ impl Voters {
     ) -> Vec<String> {
         let is_full = |node: &&String| match self.holder(voters, node) {
             Some(peer) => peer.ack.uses_reserve,
+            // Of the voters without an ack, only the leader can be known to be full.
             None => is_leader_full && **node == self.own,
         };
         let is_able = |node: &&String| !is_full(node) && !self.has_lapsed(voters, node, timeout, now);
@@ -219,8 +220,9 @@ impl Voters {
     /// Returns the first voter that is leaving, or has lagged for too long.
     fn voter_to_remove<'a>(&self, voters: &'a Roster, lease: Duration, now: Instant) -> Option<&'a str> {
         let max_lag = match voters.len() {
+            // One or two voters need no majority, so the leader can soon continue alone.
             ..MIN_QUORUM_VOTERS => Some(lease),
-            // One of exactly three voters is never removed for lagging, because that would end the quorum.
+            // Lag never removes one of exactly three, because two would no longer require a majority.
             MIN_QUORUM_VOTERS => None,
             _ => Some(lease * SURPLUS_LEASES),
         };
@@ -241,10 +243,11 @@ impl Voters {
     fn admit(&self, voters: &Roster, ack: &Ack, lease: Duration, now: Instant) -> Option<Roster> {
         let node = ack.node.as_str();
         let peer = &self.peers[node];
-        // The replica already votes by its name, and only its instance has yet to be recorded.
+        // The roster has this replica's name, but not yet the `instance` that identifies its disk.
         if voters.has(node, ack.instance) {
             return Some(voters.clone().with(node, ack.instance));
         }
+        // A replica that still lacks its application's data must not displace a voter that has the data.
         if ack.is_incomplete {
             return None;
         }
@@ -266,14 +269,16 @@ impl Voters {
         if voters.has_name(&peer.ack.node) {
             return Newcomer::SameName;
         }
-        // The name of the voter with the same disk.
+        // Look for a voter with the same disk under another name.
         let Some(name) = voters.former_name(&peer.ack.node, peer.ack.instance) else {
             return Newcomer::Unrelated;
         };
+        // If `peer` has been silent since that voter appeared, it is just the voter under its old name.
         let voter_came_later = self.peers.get(name).is_some_and(|voter| voter.appeared.at >= peer.heard);
         if voter_came_later {
             return Newcomer::OldAck;
         }
+        // If both run at the same time, `peer` must have a copy of the disk.
         let voter_still_runs =
             name == self.own || self.holder(voters, name).is_some_and(|voter| voter.heard > peer.appeared.at);
         if voter_still_runs { Newcomer::Cloned } else { Newcomer::RenamedFrom(name) }

@@ -149,6 +149,7 @@ impl<M: MessageType> TypedPublisher<M> {
         match &mut self.target {
             Target::Memory(memory) if !self.lanes.are_used() => memory.publish_batch(messages),
             Target::Durable(stream) if !self.lanes.are_used() => stream.publish_batch(messages),
+            // The engine has an urgent publisher or is stopping, so each message goes through the lanes.
             _ => {
                 let mut last = None;
                 for message in messages {

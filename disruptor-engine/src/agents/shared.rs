@@ -28,8 +28,10 @@ impl Lags {
         let status = |agent: &Arc<Shared>| match self {
             Self::Memory(monitor) => {
                 let backlog = monitor.stage(&agent.name).map_or(0, |stage| stage.backlog as Sequence);
+                // The `max` keeps `position` from being negative.
                 let end = monitor.published().max(backlog);
-                agent.complete(agent.progress.status_at(end - backlog, end))
+                let position = end - backlog;
+                agent.complete(agent.progress.status_at(position, end))
             }
             Self::Durable(core) => agent.complete(agent.progress.status_in(core)),
         };
@@ -141,11 +143,11 @@ impl Shared {
         self.progress.count_dead();
     }
 
-    /// Whether an in-memory agent dead-lettered this message. Call this only after the agent's progress word
-    /// shows that the agent is past the message. The dead-letter count is read with Relaxed, so only reading
-    /// the progress word guarantees that the count is up to date.
+    /// Whether an in-memory agent dead-lettered this message. The caller must have seen in the agent's
+    /// progress word that the agent is past the message. Otherwise the Relaxed count `dead` may be stale.
     #[inline]
     pub(super) fn gave_up_on(&self, message: Sequence) -> bool {
+        // Checking the count first spares an agent without dead letters the lock.
         self.progress.dead() > 0 && lock(&self.last_dead).contains(&message)
     }
 
@@ -172,8 +174,10 @@ impl Shared {
 
     /// Adds the agent-specific fields to a status.
     fn complete(&self, status: Status) -> Status {
+        // `status` has the time of the whole batch. Narrow it down to the time of the current message.
+        let busy_for = status.busy_for.map(|batch_time| self.time_of_message(status.message).min(batch_time));
         Status {
-            busy_for: status.busy_for.map(|in_batch| self.time_of_message(status.message).min(in_batch)),
+            busy_for,
             outbox: self.outbox(),
             dropped: self.dropped.load(Ordering::Relaxed),
             thread: self.thread.read(),

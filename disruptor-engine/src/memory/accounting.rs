@@ -182,10 +182,10 @@ impl Accounting {
         if is_always_granted {
             return true;
         }
-        // For fairness, half of what the owners already hold is added. A single client on a single pipeline
-        // can therefore use at most about half of a share, and the rest stays free for others.
-        let penalty = held_by_owners / 2;
-        self.needed_room(purpose, to).saturating_add(used_by_others + penalty) <= self.allowance(purpose)
+        // For fairness, the owners (a pipeline and a client) must leave as much free as they hold on average.
+        // So one client on one pipeline gets at most about half of a share.
+        let left_free = held_by_owners / 2;
+        self.needed_room(purpose, to).saturating_add(used_by_others + left_free) <= self.allowance(purpose)
     }
 
     /// Returns what the reservation's pipeline holds for the same purpose, plus what its client holds. The
@@ -218,7 +218,9 @@ impl Accounting {
             Use::Connections => self.used(Use::Pipelines) + self.used(Use::Ids),
             _ => self.total - self.used(purpose),
         };
-        self.limit.saturating_sub(taken).min(self.share(purpose)).max(self.limit / GUARANTEE_DIVISOR)
+        let left_by_others = self.limit.saturating_sub(taken);
+        let guarantee = self.limit / GUARANTEE_DIVISOR;
+        left_by_others.min(self.share(purpose)).max(guarantee)
     }
 
     /// Counts a resize, whether or not it fits. If it frees memory, this grants the waiters that then fit.

@@ -69,10 +69,10 @@ fn lock_if_supported(directory: &File) -> io::Result<()> {
 fn remove_unfinished_restores(directory: &Path, file: &File) {
     let restores = directory.join(UNFINISHED_RESTORES);
     if restores.exists() {
-        // A restore may have ended between moving its pipeline into place and syncing the name. An error is
-        // left to the pipelines, which report a failing disk when they are opened.
+        // A restore may have moved its pipeline into `directory` without syncing that move, so sync it now.
+        // Ignore an error, because the pipelines report a failing disk when they are opened.
         let _ = file.sync_all();
-        // If the directory can't be removed, it only takes up space.
+        // If `restores` can't be removed, it only takes up space.
         let _ = fs::remove_dir_all(restores);
     }
 }

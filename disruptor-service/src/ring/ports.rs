@@ -373,8 +373,8 @@ impl Ports {
         if entries.is_empty() { None } else { Some(entries) }
     }
 
-    /// Takes all offers, and returns the calls from the workers that have calls due by `until`. It also
-    /// returns when the first timer that isn't among these calls is due.
+    /// Takes all offers. Returns the offered calls that are due by `until`, and the earliest due time of all
+    /// other timers: the plain ones, and the calls that weren't offered.
     fn take_offers(&self, until: u64) -> (Vec<DueCall>, u64) {
         let mut calls = Vec::new();
         let mut others_due_at = self.due().plain;
@@ -385,6 +385,7 @@ impl Ports {
                     calls.extend(offer.calls);
                     offer.later
                 }
+                // The worker has no offer, or an outdated one.
                 _ => port.due().call,
             };
             others_due_at = others_due_at.min(first_unlisted_call_at);
@@ -407,14 +408,15 @@ impl Ports {
         Entry::Tick
     }
 
-    /// Whether this is the timer of a worker's first scheduled call, and no timer of any worker is due
-    /// earlier.
+    /// Whether the scheduled call with this timer comes next: it is its worker's first call, and no timer of
+    /// any worker is due earlier.
     #[inline]
     fn is_first_timer(&self, timer: u64) -> bool {
         let earliest_due = self.due().first();
         if earliest_due == NEVER {
             return false;
         }
+        // Several workers may have a call with that due time.
         let mut earliest_workers = self.workers.iter().filter(|port| port.due().call == earliest_due);
         earliest_workers.any(|port| port.first_timer.get() == timer.cast_signed())
     }

@@ -43,7 +43,7 @@ pub(crate) fn decide(part: &Part, lost: Option<Lost>, checkpoint: &Checkpoint) -
 /// Returns what would repair a gap in the journal of events: cutting the journal off at the gap if Raft's log
 /// can bring those events back, and otherwise filling the gap.
 fn need_for_events(lost: &Lost, checkpoint: &Checkpoint) -> Need {
-    // Without an applied entry, the stream may have events that no log has brought.
+    // If no entry was applied yet, the stream may have events that were never in the log, so don't cut.
     if checkpoint.applied.last.is_none() {
         return Need::Patch(lost.events.end);
     }
@@ -63,7 +63,8 @@ fn need_for_events(lost: &Lost, checkpoint: &Checkpoint) -> Need {
 fn need_for_dead_letters(lost: &Lost) -> Need {
     let has_lost_last_letters = lost.is_at_end && !lost.events.is_empty();
     if has_lost_last_letters {
-        // No later letter shows whether another replica has numbered its letters alike.
+        // Each replica numbers its own letters. A patch compares the letter after the gap to find a replica
+        // with the same numbers, and here there is no such letter.
         return Need::LastResort;
     }
     Need::Patch(lost.events.end)

@@ -48,8 +48,8 @@ pub fn corked<T>(publish: impl FnOnce() -> T) -> (T, Option<Cork>) {
     (publish(), CORK.take())
 }
 
-/// Inside [`corked`], gives the queue a cork if it has none. Returns true if the sync of the events that were
-/// just appended now waits for a cork. `has_cork` is the queue's record of whether it has one.
+/// Whether the sync of the events that were just appended waits until a `Cork` is dropped. That happens only
+/// inside [`corked`]. If the queue has no cork yet, this tries to make one, and then sets `has_cork`.
 #[inline]
 pub(super) fn holds_back(has_cork: &mut bool, queue: impl FnOnce() -> Option<Arc<Queue>>) -> bool {
     if !IS_CORKED.get() {

@@ -73,7 +73,9 @@ pub(in crate::http) async fn publish_to_several(
     body: Body,
 ) -> Result<Response, ApiError> {
     let envelope = Envelope::new(PublishQuery::default(), &headers)?;
-    let (body, mut memory) = read_all(&app, "", caller, &headers, body).await?;
+    // The body's memory isn't charged to any of the pipelines that it names.
+    let no_pipeline = "";
+    let (body, mut memory) = read_all(&app, no_pipeline, caller, &headers, body).await?;
     let all = parse(&body)?;
     for pipeline in all.keys() {
         access.require_pipeline(&app, pipeline)?;
@@ -144,7 +146,8 @@ async fn claim_and_check_key<'a>(
     // All requests take their claims in name order, which avoids deadlocks between them.
     for Local { hosted, events, .. } in here {
         claims.push(envelope.claim(hosted).await);
-        envelope.check(hosted, events, 0)?;
+        let earlier_events = 0;
+        envelope.check(hosted, events, earlier_events)?;
     }
     Ok(claims)
 }

@@ -241,10 +241,10 @@ impl<'a> ReadPlan<'a> {
 
     /// Returns a body of server-sent events. `resume` is the id of the event before the first requested one.
     fn server_sent_body(&self, reading: Reading, resume: LastEvent) -> Body {
-        // A browser that has no id yet gets this one first, so that it resumes there. But the event must
-        // exist, or the server would reject the id as belonging to another pipeline.
-        let has_id = self.beginning.last.is_some();
-        let sends_id = !has_id && resume.sequence < self.hosted.pipeline.stream().committed();
+        // A browser reconnects with the last id that it has got. So a browser without an id is sent `resume`
+        // first, unless that event doesn't exist yet: the server would reject its id as another pipeline's.
+        let browser_has_id = self.beginning.last.is_some();
+        let sends_id = !browser_has_id && resume.sequence < self.hosted.pipeline.stream().committed();
         let greeting = if sends_id { Some(id_block(resume)) } else { None };
         let empty_comment = ":\n\n";
         streamed_body(reading, self.frame, greeting, Some(empty_comment))
@@ -268,7 +268,7 @@ impl<'a> ReadPlan<'a> {
             (VARY, HeaderValue::from_static("accept")),
             UNBUFFERED,
         ];
-        // `Volatile` keeps a matching `ETag`, which changes only with a new event, from leading to 304.
+        // The `ETag` changes only with a new event. If the body can change sooner, `Volatile` prevents a 304.
         let volatile = if self.may_change_without_new_event() { Some(Extension(Volatile)) } else { None };
         let instance = self.hosted.instance.map(|instance| [(INSTANCE, instance.to_string())]);
         let tag = if self.follows { None } else { Some([self.etag_header()]) };

@@ -141,7 +141,8 @@ impl<'a> Exchange<'a> {
     /// Otherwise the client would have to connect again to ask, perhaps with a ticket that has expired.
     pub(super) async fn tell_end_of_session(&mut self) {
         let Ok(calls) = &mut self.calls else { return };
-        if self.inbox.extension.is_none() {
+        let speaks_version_2 = self.inbox.extension.is_some();
+        if !speaks_version_2 {
             return;
         }
         let deadline = Instant::now() + CLOSING_TIMEOUT;
@@ -247,8 +248,9 @@ impl<'a> Exchange<'a> {
                 self.is_drained = !self.inbox.is_throttled();
                 break;
             }
-            // A message that was read only as a sign of life may turn out to have requests.
-            if self.unanswered >= window && self.inbox.has_requests() {
+            // While the window is full, messages are read only as signs of life. Their requests must wait.
+            let is_window_full = self.unanswered >= window;
+            if is_window_full && self.inbox.has_requests() {
                 break;
             }
             self.handle_frame()?;
@@ -305,9 +307,8 @@ impl<'a> Exchange<'a> {
         self.socket.may_grow(staged_bytes)
     }
 
-    /// Whether frames are read even while too many calls are unanswered. They are for a client with a
-    /// session, which must show that it is alive. That stops at a message with calls or queries, which have
-    /// to wait for room.
+    /// Whether to keep reading although too many calls are unanswered. A client with a session must be able
+    /// to show that it is alive. So reading continues until a message has calls or queries, which need room.
     #[inline]
     fn awaits_sign_of_life(&self) -> bool {
         let has_session = self.silence.of_client.is_some();
@@ -344,8 +345,8 @@ impl<'a> Exchange<'a> {
         }
         let arrived = self.busy.as_ref().map_or(self.inbox.arrived, |busy| busy.arrived);
         if self.busy.is_none() {
-            // Most batches are admitted at once, so the first attempt doesn't listen for progress. It may
-            // therefore miss some, and is repeated without waiting.
+            // The fast path: most batches are admitted at once, and need no listener for progress. After a
+            // `Busy`, the loop below tries again at once, with a listener.
             match calls.admit(self.inbox.acknowledged, arrived) {
                 Err(CallError::Busy) => {}
                 result => return Poll::Ready(result),
@@ -355,6 +356,7 @@ impl<'a> Exchange<'a> {
             if let Some(busy) = &mut self.busy {
                 ready!(busy.changed.poll_unpin(context));
             }
+            // Listen before the attempt, so that progress right after a `Busy` isn't missed.
             let changed = self.peer.service.backend.changed();
             self.busy = None;
             match calls.admit(self.inbox.acknowledged, arrived) {
@@ -475,6 +477,7 @@ impl<'a> Exchange<'a> {
         let is_due = self.silence.for_heartbeats().is_some_and(|silence| at_next_tick > silence / 3);
         if is_due && self.socket.backlog().is_none() {
             self.since_heartbeat = Duration::ZERO;
+            // The client resumes its calls from this sequence. It is -1 if the token may only query.
             let sequence = self.calls.as_ref().map_or(-1, |calls| calls.processed());
             Frame::Heartbeat { sequence }.encode(self.socket.outgoing());
             return self.send(context).map(drop);
@@ -488,9 +491,9 @@ impl<'a> Exchange<'a> {
         if self.end.is_none() && self.socket.hoards_memory() {
             self.finish(refuse(&self.peer.app, "other requests need the memory of this connection").into());
         }
-        // A majority must still confirm this leader.
-        if let Some(silence) = self.silence.for_leadership() {
-            leadership::confirm(self.peer, silence)?;
+        // A connection with heartbeats ends if no majority confirms this leader in time.
+        if let Some(allowed_silence) = self.silence.for_leadership() {
+            leadership::confirm(self.peer, allowed_silence)?;
         }
         self.check_client_reads(tick, limit)?;
         self.check_service_replies(tick)?;
@@ -560,7 +563,7 @@ fn stage(
     input: &[u8],
 ) -> Result<(), ApiError> {
     let calls = calls.as_mut().map_err(|forbidden| forbidden.clone())?;
-    // Postcard writes nothing for a type without fields.
+    // An empty binary input is valid, because postcard writes nothing for a type without fields.
     let lacks_input = input.is_empty() && encoding != Encoding::Binary;
     let has_wrong_size = lacks_input || input.len() > peer.max_body_bytes;
     // A retry isn't refused for its size, because the service may already have applied it.
