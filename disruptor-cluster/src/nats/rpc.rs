@@ -240,7 +240,8 @@ impl Rpc {
         None
     }
 
-    /// Sends an ack to the leader. The fields that earlier versions don't know follow as a second value.
+    /// Sends an ack to the leader. Serializing `Ack` skips the fields that earlier versions don't know, so
+    /// those are appended after it.
     pub(super) async fn ack(&self, ack: &Ack) {
         self.send(
             self.own("ack"),

@@ -32,7 +32,8 @@ pub(crate) fn load(consumers: &Consumers, named: &Named) -> Result<Option<(Seque
     if named.is_changes() {
         return Ok(None);
     }
-    // The changes are read first. If the group is saved in between, the whole state is then the newer one.
+    // Read the changes before the whole state. If the group saves a whole state in between, that state
+    // includes the changes, and `merge` rejects them because they belong to an older state.
     let changes = match consumers.changes_of(named) {
         Some(note) => note.load_snapshot()?,
         None => None,
@@ -59,8 +60,8 @@ pub(crate) fn seal(consumers: &Consumers, group: &Named, end: Sequence) -> Resul
     if let Some(rolled_back) = stored::sealed(&state, next, end) {
         return group.save_snapshot(end, &rolled_back);
     }
-    // The state needs no change, or can't be decoded. If it is ahead of `end`, it is the latter, so only the
-    // sequence that is saved with it can be rolled back.
+    // `sealed` rolls back every state that is ahead of `end`, unless it can't decode that state. In that
+    // case, keep the bytes, and roll back only the sequence that is saved with them.
     if next > end {
         group.save_snapshot(end, &state)?;
     }

@@ -88,7 +88,7 @@ impl Pipelines {
         if !Pipeline::exists(directory) {
             return Ok(None);
         }
-        // A failure that may go away by itself, such as a full disk, may have come before a sync.
+        // An error such as a full disk may have ended the earlier attempt before it synced its files.
         if may_pass(&problems) {
             sync_unfinished(directory)?;
         }

@@ -203,6 +203,7 @@ impl View {
         loop {
             let grant = self.try_grant(wanted)?;
             match self.apply_with_grant(event, grant) {
+                // A filter has run out of memory, and may still get more.
                 Passage::TooLarge(..) if grant < self.max_grant() => {
                     wanted = self.allowance.granted_bytes * GRANT_FACTOR;
                 }
@@ -270,9 +271,11 @@ impl View {
     /// Runs the consumer's current event through all stages without blocking the task's thread for long.
     /// Dropping the future stops the evaluation. Returns `None` if the event can't be read.
     pub(crate) async fn pass_async(mut self, mut consumer: Consumer) -> Option<(Self, Passage)> {
-        // Most filters finish before their first stop check. So try them on this thread, up to that check.
+        // Most filters finish before they first check whether to stop. So try them on this thread, with a
+        // check that always says yes.
         self.stop_when(Arc::new(|| true));
         let first_try = self.try_pass(&consumer.current().ok()?);
+        // From here on, the filters stop only if this future is dropped.
         let _stop = self.stop_on_drop();
         if let Some(passage) = first_try.filter(|it| *it != Passage::Interrupted) {
             return Some((self, passage));

@@ -58,6 +58,7 @@ pub(super) struct Judged {
 impl Judged {
     pub(super) fn now<D: Declaration>(shared: &Shared<D>, streams: &Streams) -> Self {
         let leads = shared.signals.leads.get();
+        // `NOTES` names the two notes that hold snapshots.
         let note_versions = [manifest::NOTE, NOTES[0], NOTES[1]].map(|name| streams.log.note_version(name));
         Self { leads, note_versions }
     }
@@ -100,6 +101,7 @@ pub(super) fn wait<D: Declaration>(
     let retry_at = if may_retry { Some(Instant::now() + backoff.next_delay()) } else { None };
     let is_retry_due = || retry_at.is_some_and(|at| Instant::now() >= at);
     loop {
+        // Read this first, so that `decide_or_report` sees any skip that was allowed before the restart.
         let must_restart = lock(&shared.commands).restart;
         if let Some(next) = decide_or_report(shared, streams, &failure, attempt, refusal.call()) {
             return next;
@@ -231,14 +233,15 @@ fn decide<D: Declaration>(
         check_skippable(shared, streams, failure, sequence)?;
     }
     if needs_empty_note(streams)? {
+        // There is no decision yet, so this saves an empty note.
         decisions.save(&streams.log)?;
         let is_replicated = shared.wait_for_standbys(&streams.log);
         if !is_replicated {
             return Ok(());
         }
     }
-    let planned = lock(&shared.current).manifest.clone();
-    decisions.allow(failure, planned.as_ref(), streams.log.next_sequence());
+    let planned_manifest = lock(&shared.current).manifest.clone();
+    decisions.allow(failure, planned_manifest.as_ref(), streams.log.next_sequence());
     decisions.save(&streams.log)?;
     use_up_permission(shared, sequence);
     let is_replicated = shared.wait_for_standbys(&streams.log);
@@ -279,9 +282,10 @@ fn check_skippable<D: Declaration>(
     Err(Failure { kind: FailureKind::Settings, reason, ..failure.clone() })
 }
 
-/// Whether the note that holds the decisions must first be replicated while it is still empty. With `quorum`,
-/// that is needed before the first decision. A new leader that missed the decision can then undo it, by
-/// sending its own note. On NATS, a leader without the note couldn't.
+/// Whether an empty note of decisions must be replicated before the first decision, as `quorum` requires.
+///
+/// A new leader that has missed a decision undoes it by sending its own note to the other replicas. On NATS,
+/// that works only if it has such a note.
 fn needs_empty_note(streams: &Streams) -> Result<bool, Failure> {
     if !streams.log.has_quorum() {
         return Ok(false);

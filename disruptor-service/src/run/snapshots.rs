@@ -322,6 +322,7 @@ impl<D: Declaration> SnapshotWriter<D> {
         self.handle.ports.is_replaying.set(true);
         let states = self.replayer.states(&target);
         self.handle.ports.is_replaying.set(false);
+        // Wake whoever waits for the replay to end.
         self.shared.signals.supervisor.wake();
         self.shared.gate.changed.notify(usize::MAX);
         states.map_err(Unsaved::Unreplayed)
@@ -363,11 +364,12 @@ impl<D: Declaration> SnapshotWriter<D> {
         Ok(())
     }
 
-    /// Lets retention by age remove the last output too, if the next recovery can do without it.
+    /// Lets retention by age remove the last output too, if the next recovery can do without it. Normally
+    /// `outputs_hold` keeps that output, because a recovery reads it to find where to resume.
     fn release_last_output(&self, produced: Produced) -> Result<(), Failure> {
         let count = produced.count as Sequence;
-        // A recovery that finds no output uses the stream's first sequence as the number of outputs. That is
-        // right only if the stream has never had other events.
+        // If the stream is empty, a recovery takes its first sequence for the number of outputs so far. That
+        // is right only if the stream has had exactly these `count` events.
         let has_no_other_events = self.outputs.committed() == count && self.outputs.next_sequence() == count;
         if !has_no_other_events || self.outputs.retention_age().is_none() {
             return Ok(());
@@ -387,9 +389,9 @@ impl<D: Declaration> SnapshotWriter<D> {
             self.handle.ports.fail(failure);
         }
         self.shared.update(|current| {
-            // A new snapshot of the leader replaces a damaged one. An old `Entry::Snapshot`, which the
-            // recovery merely replays, doesn't.
-            if hash.next > current.status.recovery_to {
+            // A recovery also replays old `Entry::Snapshot`s. Only a new snapshot replaces a damaged one.
+            let is_new_snapshot = hash.next > current.status.recovery_to;
+            if is_new_snapshot {
                 current.status.snapshot_problem = None;
             }
         });
@@ -405,7 +407,8 @@ impl<D: Declaration> SnapshotWriter<D> {
         occasion: &Occasion,
     ) -> Result<Option<SnapshotStatus>, Failure> {
         let hash = SnapshotHash { next: snapshot.cursor.next, build: self.shared.config.version, hash };
-        if !occasion.is_live {
+        let is_live_leader = occasion.is_live;
+        if !is_live_leader {
             self.compare_with_leader(hash);
             return Ok(None);
         }

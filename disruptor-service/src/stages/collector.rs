@@ -209,7 +209,8 @@ impl<D: Declaration> Collector<D> {
             // Another run writes the outputs, and answers the callers.
             self.setup.writer.retire();
         } else {
-            self.setup.gate.take_callers(&mut self.callers, self.ports.due().call);
+            let first_scheduled_call_due = self.ports.due().call;
+            self.setup.gate.take_callers(&mut self.callers, first_scheduled_call_due);
         }
         self.callers.fail_lost();
         self.first_wanted = self.callers.next();
@@ -264,6 +265,7 @@ impl<D: Declaration> Collector<D> {
     /// reconnects.
     #[inline(always)]
     fn store_for_client(&mut self, header: &Header, reply: Option<&D::Reply>, reply_bytes: usize) {
+        // An entry that names no client is from the same client as the previous entry.
         let call =
             if header.has(Header::NAMES_CLIENT) { lock(&self.ports.client_calls).pop_front() } else { None };
         self.setup.clients.push(call, header.stamp(), reply.cloned(), reply_bytes);
@@ -377,10 +379,10 @@ impl<D: Declaration> Collector<D> {
     /// Fails if this replica has diverged in those entries, unless the operator has accepted that.
     fn verify_hashes(&mut self, sequence: Sequence) -> Result<(), Failure> {
         let compared = self.compare_with_leader(sequence);
-        // The leader's hashes are authoritative. So it no longer matters if the outputs of those entries
-        // differ from the ones that this replica has stored, unless a skipped call may be the cause.
-        let checked_end = self.hashes.first();
-        let mismatches = self.setup.writer.forget_mismatches_before(checked_end);
+        // A mismatch is an entry whose outputs differ from those that this replica has stored earlier. The
+        // leader's hashes overrule the stored outputs, so only a mismatch after a skipped call still matters.
+        let first_unverified = self.hashes.first();
+        let mismatches = self.setup.writer.forget_mismatches_before(first_unverified);
         let is_accepted = sequence < self.setup.accepted_below;
         if !is_accepted {
             compared?;
@@ -398,8 +400,8 @@ impl<D: Declaration> Collector<D> {
     /// entries whose stored outputs differ from the ones that this run has computed.
     fn check_skipped_calls(&self, mismatches: &BTreeSet<Sequence>) -> Result<(), Failure> {
         let Some(skip) = self.first_relevant_skip() else { return Ok(()) };
-        // An earlier run of this replica may have handled that call and stored its outputs, and then heard of
-        // the skip before any hash could stop it. Any mismatch from there on may be the result.
+        // An earlier run may have handled that call before it heard of the skip. The outputs that it has
+        // stored from there on may then be wrong.
         let Some(mismatch) = mismatches.range(skip..).next() else { return Ok(()) };
         let reason = "this replica has stored outputs that result from a call that the leader has skipped";
         Err(Failure::new(FailureKind::Diverged, reason).at(*mismatch))
@@ -485,8 +487,8 @@ impl<D: Declaration> Collector<D> {
         ports.outputs.set(self.setup.writer.produced.count as i64);
         ports.version.set(version.into());
         if self.is_aside {
-            // The gate shows only the progress of the run that answers calls. So keep this run's progress in
-            // `side_run`, and then wake the gate's waiters, as `set_processed` would.
+            // A side run answers no calls, so it must not move the gate's position. It records its progress
+            // in `side_run`, and only wakes the gate's waiters.
             self.note_end_of_batch(next);
             self.setup.gate.changed.notify(usize::MAX);
         } else {
@@ -563,9 +565,10 @@ impl<D: Declaration> Collector<D> {
 
     /// Returns the number of entries whose hashes fill a record.
     fn max_record_entries(&self) -> usize {
-        // A record needs two bytes per entry. Fill only half of the maximum entry size, to leave room for the
-        // envelope.
-        (self.setup.max_entry_bytes / 4).clamp(1, MAX_RECORD_ENTRIES)
+        // A record is itself an entry of the log. Fill only half of it, to leave room for the envelope.
+        let bytes_for_hashes = self.setup.max_entry_bytes / 2;
+        let bytes_per_hash = 2;
+        (bytes_for_hashes / bytes_per_hash).clamp(1, MAX_RECORD_ENTRIES)
     }
 }
 

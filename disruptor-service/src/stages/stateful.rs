@@ -82,7 +82,7 @@ impl<S: State> Stateful<S> {
         Ok(())
     }
 
-    /// Whether the slot is an entry of the log by whose time one of this worker's timers is due.
+    /// Whether one of this worker's timers is due at the slot's time. Only entries of the log count.
     #[inline(always)]
     fn reaches_timer(&self, header: &Header) -> bool {
         let due_times = self.context.timers.first();
@@ -264,7 +264,9 @@ impl<S: State> Stateful<S> {
     fn publish_timers(&self) {
         let Context { timers, seed, .. } = &self.context;
         if let Some((Timer { id, .. }, _)) = timers.calls().next() {
-            self.ports.workers[self.port].first_timer.set((id ^ seed).cast_signed());
+            // Workers may use the same ids, so other threads know a timer by its id mixed with the seed.
+            let mixed_id = id ^ seed;
+            self.ports.workers[self.port].first_timer.set(mixed_id.cast_signed());
         }
         self.ports.set_timers(self.port, timers.first(), timers.len());
     }
@@ -280,6 +282,7 @@ impl<S: State> Stateful<S> {
                 break;
             }
             bytes += input.len();
+            // Workers may use the same ids, so the log names a timer by its id mixed with the seed.
             offer.calls.push(DueCall { due, timer: id ^ seed, input: input.to_vec() });
         }
         *lock(&self.ports.workers[self.port].offer) = Some(offer);
@@ -307,8 +310,8 @@ impl<S: State> Stateful<S> {
     fn stop_at_unstorable(&self, kind: FailureKind, reason: String) -> BoxError {
         let header = &self.context.header;
         let is_clients_call = kind == FailureKind::Input && header.has(Header::FROM_CLIENT);
-        // The leader can refuse a client's call by skipping it. But an entry from before the manifest's
-        // `strict_from` keeps the rules under which it was answered.
+        // A refusal lets the leader skip a client's call without an operator. A call from before the
+        // manifest's `strict_from` was answered under older rules, so it is never refused.
         let is_refusal = is_clients_call && header.has(Header::STRICT);
         stop(&self.ports, Failure { is_refusal, ..self.failure(kind, reason) })
     }
@@ -324,11 +327,12 @@ impl<S: State> Stateful<S> {
              `context.schedule`",
             type_name::<S>()
         );
-        let is_whole_log_checked = header.has(Header::ALL_STRICT);
-        if is_whole_log_checked {
+        let has_always_had_check = header.has(Header::ALL_STRICT);
+        if has_always_had_check {
             return Err(stop(&self.ports, self.failure(kind, reason)));
         }
-        // An older service has been running with such timers, so it continues.
+        // An older service has been running with such timers, so it continues. Only its entries from
+        // the manifest's `strict_from` on get a warning.
         let is_new_entry = header.has(Header::STRICT);
         if is_new_entry {
             self.ports.warn(Warning { stage: Some(name.to_owned()), reason, count: 1 });
@@ -408,7 +412,9 @@ impl<S: State> Stateful<S> {
         let timers = self.context.timers.clone();
         let copy = self.guard.save(|| self.copy_or_take(state));
         let saver = self.saver();
-        let has_started = self.context.header.sequence + 1 >= self.first;
+        // A stage that was added to an existing service handles only the entries from `self.first` on.
+        let next_sequence = self.context.header.sequence + 1;
+        let has_started = next_sequence >= self.first;
         Box::new(move || {
             if !has_started {
                 return Ok(Vec::new());

@@ -24,8 +24,10 @@ struct Leaving<'a> {
 
 impl Drop for Leaving<'_> {
     fn drop(&mut self) {
+        // A follower whose connection has broken may elect another leader at once.
         self.leader.give_up_lease();
         self.leader.watchers.send_modify(|all| {
+            // The follower isn't gone if a newer call has replaced this one.
             if let Some(watcher) = all.get_mut(&self.follower)
                 && watcher.call == self.call
             {
@@ -47,14 +49,16 @@ impl Replica {
     ) -> io::Result<Reply> {
         let vote = self.leading().ok_or_else(not_leader)?;
         let id = report.replica;
-        let leaving = self.add_watcher(caller, report)?;
-        if known.is_none() {
+        // The caller counts as present until `this_call` is dropped.
+        let this_call = self.add_watcher(caller, report)?;
+        let caller_has_no_view = known.is_none();
+        if caller_has_no_view {
             self.greet(id).await?;
         }
-        let view = self.wait_for_new_view(caller, &leaving, vote, known).await?;
+        let view = self.wait_for_new_view(caller, &this_call, vote, known).await?;
         let was_unreached = known.is_some_and(|known| !known.is_reached);
         if was_unreached && view.is_reached {
-            // The first heartbeat couldn't be sent, because this node had no connection to the follower.
+            // Greet again, because this node had no connection to the follower until now.
             self.greet(id).await?;
         }
         Ok(Reply::View(view, self.machine.stream.committed()))
@@ -112,12 +116,13 @@ impl Replica {
     fn add_watcher(&self, caller: &Member, report: Report) -> io::Result<Leaving<'_>> {
         let id = report.replica;
         let call = fastrand::u64(..);
-        // A replica's id never moves to another disk, so the caller is a copy of that member.
+        // An id never moves to another disk. A caller with a member's id and another disk is thus a copy.
         if self.members().all.get(&id).is_some_and(|member| member.disk != caller.disk) {
             return Err(io::Error::other("another server has this replica's id"));
         }
         self.watchers.send_modify(|all| {
-            // A replica that has taken a new id keeps its connection, so its earlier call would never end.
+            // Remove earlier calls by disk, not by id. A replica that takes a new id keeps its connection, so
+            // its call under the old id would never end.
             all.retain(|_, it| it.member.disk != caller.disk);
             all.insert(id, Watcher { member: caller.clone(), report, call, left: None });
         });

@@ -135,8 +135,8 @@ impl Facts<'_> {
     /// Chooses the step if the list has another pipeline with the same name. This server's pipeline wins if
     /// the other is deleted, or if it alone has events.
     fn step_for_namesake(&self, own: &Listing, namesake: &Listing) -> Step {
-        // Earlier releases don't report whether they have events, and they erase their replica when its id is
-        // removed from the list.
+        // An earlier release doesn't report whether it has events. Assume that it has, because it would erase
+        // its replica if its entry were replaced.
         let namesake_may_have_events = namesake.has_events || self.is_legacy;
         let only_own_has_events = own.has_events && !namesake_may_have_events;
         if (self.is_deleted)(namesake.id) || only_own_has_events {

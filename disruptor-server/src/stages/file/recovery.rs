@@ -94,10 +94,12 @@ pub(super) struct End {
 /// Finds the end of the last complete line of a file, and the event in that line.
 pub(super) fn find_end(file: &File) -> io::Result<End> {
     let end = line_start(file, file.metadata()?.len())?;
-    let start = line_start(file, end.saturating_sub(1))?;
-    let mut line = vec![0; (end - start).min(BLOCK_BYTES) as usize];
-    file.read_exact_at(&mut line, start)?;
-    Ok(End { length: end, last: Stamp::of_line(&line) })
+    let last_newline = end.saturating_sub(1);
+    let start = line_start(file, last_newline)?;
+    // The stamp is at the start of the line, so one block is enough.
+    let mut head = vec![0; (end - start).min(BLOCK_BYTES) as usize];
+    file.read_exact_at(&mut head, start)?;
+    Ok(End { length: end, last: Stamp::of_line(&head) })
 }
 
 /// Returns the offset after the last newline before `end`, or 0 if there is no newline.

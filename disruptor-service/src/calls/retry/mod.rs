@@ -60,8 +60,8 @@ impl Claim {
         if let Some(hash) = first_body_hash {
             return body::has_hash(own_body, hash);
         }
-        // An earlier release stored no hash. If this call has no valid input to compare either, the first
-        // call's input stands in for its body, because the two are often the same JSON.
+        // An earlier release stored no hash. `matches` can still compare the inputs if this one is valid.
+        // Otherwise, use the first call's input as its body, because the two are often the same JSON.
         self.input.is_err() && body::has_hash(own_body, Body::json(first_input).hash())
     }
 
@@ -156,6 +156,8 @@ impl<R> Sent<R> {
     pub(crate) async fn answer(self) -> Result<Answer<R>, CallError> {
         let outcome = self.pending.await;
         let Some(doubt) = self.doubt else { return outcome };
+        // These outcomes are those of the first call with this id. The caller may see them only if this call
+        // really repeats that call.
         let is_from_first_call =
             matches!(outcome, Ok(_) | Err(CallError::Skipped { .. } | CallError::ReplyUnavailable { .. }));
         if is_from_first_call {

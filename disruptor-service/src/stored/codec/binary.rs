@@ -38,7 +38,9 @@ impl Binary {
     /// # Errors
     /// Fails unless the bytes are exactly one value.
     pub fn read_untrusted<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, BoxError> {
-        let elements_left = Cell::new(bytes.len().saturating_mul(MAX_ELEMENTS_PER_BYTE).max(MIN_ELEMENTS));
+        // Elements without data, such as `()`, take no bytes, so the input's size doesn't limit their number.
+        let max_elements = bytes.len().saturating_mul(MAX_ELEMENTS_PER_BYTE).max(MIN_ELEMENTS);
+        let elements_left = Cell::new(max_elements);
         let read =
             read_with(bytes, MAX_STACK_BYTES, |from| T::deserialize(Counted::new(from, &elements_left)));
         if elements_left.get() == 0 {

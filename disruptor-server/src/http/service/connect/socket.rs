@@ -178,11 +178,13 @@ impl Socket {
         self.stream.get_ref().received_bytes
     }
 
-    /// Counts the buffers against the budget. `other_bytes` is the size of the connection's other buffers.
+    /// Counts the buffers against the budget: `outgoing`, and the connection's other buffers, which have
+    /// `other_bytes`.
     pub(super) fn account(&mut self, other_bytes: usize) {
-        // The connection's other reservations cover one batch of calls and one of replies.
-        let excess = (self.outgoing.capacity() + other_bytes).saturating_sub(2 * self.batch_bytes());
-        let excess = excess.next_multiple_of(STEP_BYTES);
+        let used = self.outgoing.capacity() + other_bytes;
+        // One batch of calls and one of replies are reserved already.
+        let reserved = 2 * self.batch_bytes();
+        let excess = used.saturating_sub(reserved).next_multiple_of(STEP_BYTES);
         if excess != self.excess.bytes() {
             self.excess.resize(excess);
         }
@@ -213,9 +215,10 @@ impl Socket {
     /// shrinks.
     pub(super) fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<Result<(), End>> {
         while self.backlog().is_some() {
-            // This also sends the library's own pongs, so its buffer is empty afterwards.
+            // Flush the previous fragment and any pongs, so that the library's buffer is empty for the next.
             ready!(self.stream.poll_flush_unpin(context)).map_err(|_| End::Gone)?;
             self.is_flushed = true;
+            // `backlog` shows this count as the client's progress.
             self.fragments += 1;
             if !self.outgoing.is_empty() {
                 self.start_fragment()?;
