@@ -63,7 +63,8 @@ fn traces_url(collector: &str) -> String {
     format!("{}/v1/traces", collector.trim_end_matches('/'))
 }
 
-/// Returns the environment's timeout, or the default unless that is a positive number of milliseconds.
+/// Returns the timeout that the environment sets, in milliseconds. If it is unset, 0 or invalid, the default
+/// applies.
 fn exporter_timeout() -> Duration {
     match exporter_variable("TIMEOUT").and_then(|text| text.parse::<NonZeroU32>().ok()) {
         Some(millis) => Duration::from_millis(millis.get().into()),
@@ -161,7 +162,8 @@ pub(crate) fn has_request_spans() -> bool {
     tracing::span_enabled!(tracing::Level::INFO)
 }
 
-/// Ends a request's span when the last byte of the response is sent.
+/// Records the response's status in a request's span, and ends the span. If the response is streamed, the
+/// span ends only with the body.
 pub(crate) fn end_with(span: Span, response: Response<Body>) -> Response<Body> {
     if span.is_disabled() {
         return response;
@@ -170,10 +172,11 @@ pub(crate) fn end_with(span: Span, response: Response<Body>) -> Response<Body> {
     if response.status().is_server_error() {
         span.record("otel.status_code", "error");
     }
-    if response.body().size_hint().exact().is_some() {
+    let is_streamed = response.body().size_hint().exact().is_none();
+    if !is_streamed {
         return response;
     }
-    // The body owns the span, which ends when it is dropped.
+    // A span ends when it is dropped. The closure changes no frame, and only makes the body own the span.
     response.map(|body| {
         Body::new(body.map_frame(move |frame| {
             let _open = &span;

@@ -149,11 +149,11 @@ impl Log {
     }
 
     /// Returns the record with this number from the NATS server that leads the log, which never lags. The
-    /// caller must know that the record `number - 1` was written. [`Error::Log`] means that the log ends
-    /// before that earlier record, and so has lost it.
+    /// caller must know that the record before it was written.
     pub(crate) async fn get_surely(&self, number: u64) -> Result<Entry, Error> {
         let state = self.state().await?.ok_or_else(leaderless)?;
-        if state.last_sequence + 1 < number {
+        let has_lost_previous_record = state.last_sequence + 1 < number;
+        if has_lost_previous_record {
             return Err(Error::Log);
         }
         if number < state.first_sequence {
@@ -176,6 +176,7 @@ impl Log {
         let Some(state) = self.state().await? else { return Ok(None) };
         let last = state.last_sequence;
         let is_intact = if knows_checksum_of(checkpoint, last) {
+            // Each checksum covers the one before, so comparing the last record compares them all.
             let entry = self.get_surely(last).await?;
             matches!(entry, Entry::Record(it) if it.stamp.checksum() == checkpoint.checksum)
         } else {
@@ -301,8 +302,8 @@ pub(crate) fn leaderless() -> Error {
 
 /// Whether the checkpoint's checksum is that of the record with this number.
 fn knows_checksum_of(checkpoint: &NatsCheckpoint, number: u64) -> bool {
-    // The checksum is that of the last valid record. After a record of another epoch, that may be an earlier
-    // one than the last that the replica has read.
+    // `log` is the last record that was read, but `checksum` belongs to the last valid one. They differ if a
+    // late record of another epoch has interrupted the log.
     checkpoint.log == number && checkpoint.checksum.is_some() && !checkpoint.is_interrupted
 }
 

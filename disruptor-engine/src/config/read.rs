@@ -106,12 +106,14 @@ impl Fault {
     }
 }
 
-/// Returns why a key is unsupported, if it resembles one of the `absent` keys and none of the `known` ones.
+/// Returns why a key is deliberately unsupported, if it is. `absent` lists such keys, each with its reason.
 fn absence_reason(key: &str, known: &[&str], absent: &[(&str, &str)]) -> Option<String> {
-    if closest(key, known.iter().copied()).is_some() {
+    let may_be_misspelt_known_key = closest(key, known.iter().copied()).is_some();
+    if may_be_misspelt_known_key {
         return None;
     }
-    let (_, reason) = absent.iter().find(|(absent_key, _)| closest(key, [*absent_key]).is_some())?;
+    let resembles = |other: &str| closest(key, [other]).is_some();
+    let (_, reason) = absent.iter().find(|(absent_key, _)| resembles(absent_key))?;
     Some((*reason).to_owned())
 }
 
@@ -396,6 +398,7 @@ impl<'de> MapAccess<'de> for Entries<'_> {
     type Error = Fault;
 
     fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, Fault> {
+        // Keep the entry for `next_value_seed`, which serde calls next.
         self.value = self.rest.find(|entry| !matches!(entry.value.value, Value::Removed));
         let Some(entry) = self.value else { return Ok(None) };
         let key: StrDeserializer<'_, Fault> = entry.key.as_str().into_deserializer();

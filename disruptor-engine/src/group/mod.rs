@@ -77,7 +77,8 @@ pub(crate) fn seal_in_memory(core: &Arc<StreamCore>, group: &Named, end: Sequenc
 
 /// Returns the sequence below which a group may read.
 fn limit(core: &StreamCore, upstream: Option<&Named>) -> Sequence {
-    upstream.map_or(Sequence::MAX, |it| it.position().unwrap_or(0)).min(core.signal.committed())
+    let handled_upstream = upstream.map_or(Sequence::MAX, |it| it.position().unwrap_or(0));
+    handled_upstream.min(core.signal.committed())
 }
 
 fn check_writable(core: &StreamCore) -> Result<(), GroupError> {
@@ -114,6 +115,7 @@ fn resolve(core: &StreamCore, start: Start) -> Result<Sequence, GroupError> {
 /// if the state can't be decoded.
 pub(crate) fn stored_position(end: Sequence, state: &[u8]) -> Option<Sequence> {
     let (head, open) = stored::decode(state, end, SystemTime::now())?;
+    // Without unfinished events, the group needs the first one that it hasn't read.
     Some(open.first().map_or(head.frontier, |(sequence, _)| *sequence))
 }
 
@@ -129,7 +131,7 @@ fn has_dead_letters(core: &StreamCore, name: &str) -> Result<bool, ConsumeError>
 }
 
 /// Returns the group with this name, or `None` if there is none. A group that isn't in `loaded` yet is read
-/// from its files, rolled back to `new_end` if that is given, and added.
+/// from its files, and added. If the stream was cut back to `new_end`, such a group is rolled back too.
 fn load(
     core: &Arc<StreamCore>,
     loaded: &mut LoadedGroups,
@@ -144,7 +146,7 @@ fn load(
     let unread_from = new_end.unwrap_or(Sequence::MAX);
     let Some(mut state) = read_state(core, &named, name, unread_from)? else { return Ok(None) };
     if let Some(end) = new_end {
-        // The group's earlier leases must not count for the events from `end` on, which may be other events.
+        // New events will reuse the sequences from `end` on, and the earlier leases must not count for them.
         state.seal(end);
     }
     let shared = Arc::new(Shared::new(core, named, name, state));
@@ -279,11 +281,12 @@ impl Stream {
         let core = self.core();
         let consumer = format!("{GROUP_PREFIX}{name}");
         check_writable(core)?;
-        let exists = core.consumers.get(&consumer).is_some();
+        // Report a missing group only at the end: this may be a retry of a removal that isn't replicated yet.
+        let existed = core.consumers.get(&consumer).is_some();
         replace(core, &consumer, || self.remove_consumer(&consumer))?;
         core.notes.announce();
         wait_for_replicas(core)?;
-        if exists { Ok(()) } else { Err(GroupError::Unknown { name: name.to_owned() }) }
+        if existed { Ok(()) } else { Err(GroupError::Unknown { name: name.to_owned() }) }
     }
 
     /// Ends the expired leases of all groups, writes their dead letters, and frees the memory of unused

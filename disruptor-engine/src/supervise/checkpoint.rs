@@ -51,11 +51,12 @@ impl<T: Task> Supervisor<T> {
     /// sequence.
     pub(super) fn start(&mut self) -> Result<(), Failure> {
         self.window = Default::default();
-        let has_state = self.task.start(self.handled.position)?;
-        let replay_from = self.restore(has_state)?;
+        let reports_state = self.task.start(self.handled.position)?;
+        // This is `None` for a stateless task, which has nothing to replay.
+        let replay_from = self.restore(reports_state)?;
         self.consumer.next = replay_from.unwrap_or(self.handled.position);
         self.snapshots.restart_at(self.consumer.next);
-        // A task that has loaded a snapshot has state, even if `Task::start` returned false.
+        // A task that has loaded a snapshot has state, even if it has reported none.
         self.has_state = Some(replay_from.is_some());
         self.progress.set_starting(false);
         Ok(())
@@ -101,15 +102,15 @@ impl<T: Task> Supervisor<T> {
             self.progress.set_replaying(0);
             return Ok(None);
         }
-        let origin = self.origin();
-        self.progress.set_replaying(self.handled.position - origin);
+        let first_received = self.origin();
+        self.progress.set_replaying(self.handled.position - first_received);
         let first_retained = self.first_event()?;
-        if first_retained > origin {
-            return Err(self.gap_error(origin, first_retained));
+        if first_retained > first_received {
+            return Err(self.gap_error(first_received, first_retained));
         }
-        // A snapshot of the empty state keeps retention from removing the events that a replay needs.
-        self.save_snapshot(origin)?;
-        Ok(Some(origin))
+        // Retention keeps the events after a snapshot, so saving the empty state protects the whole replay.
+        self.save_snapshot(first_received)?;
+        Ok(Some(first_received))
     }
 
     /// Passes a snapshot's state to the task. `has_state` is the result of `Task::start`.
@@ -224,10 +225,13 @@ impl<T: Task> Supervisor<T> {
         let next = self.consumer.next;
         let is_snapshot_outdated = next != self.snapshots.next;
         if self.has_state == Some(true) && is_snapshot_outdated {
-            // Between two batches, `next` is ahead of the position only if the task works on several events
-            // at a time. Those events are in `window`.
-            let is_covered = next <= self.stored.position || !self.window.is_empty();
-            assert!(is_covered, "a snapshot is saved only after its position");
+            // A task that works on several events at a time is exempt from this rule, because its position
+            // stays behind `next` while it has events in `window`.
+            let is_position_stored = next <= self.stored.position;
+            assert!(
+                is_position_stored || !self.window.is_empty(),
+                "a snapshot is saved only after its position"
+            );
             self.save_snapshot(next)?;
             self.snapshots.restart_at(next);
         }
@@ -244,6 +248,7 @@ impl<T: Task> Supervisor<T> {
     /// Stores the position, once the task's effects up to that position are durable.
     pub(super) fn store(&mut self) -> Result<(), Failure> {
         let has_moved = self.handled.position != self.stored.position;
+        // `has_state` is `None` until the task is started.
         let is_started = self.has_state.is_some();
         if has_moved || (is_started && self.task.must_store()) {
             self.task.sync()?;

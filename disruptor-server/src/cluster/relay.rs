@@ -46,6 +46,7 @@ impl Relay for Weak<Cluster> {
         let Some(leader) = cluster.other_leader(pipeline) else {
             return Err(temporary_error("no server leads it now".to_owned()));
         };
+        // The result is the last event's sequence, or -1 if there are no events.
         let mut last = -1;
         for request in requests(pipeline, events, cluster.backend().max_request_bytes()) {
             last = send(&cluster, &leader, request)?;

@@ -159,6 +159,7 @@ impl Translation<'_> {
                 self.document.remove(alias.key);
             } else {
                 self.rename_alias(alias, value, current.pointer(alias.equivalent))?;
+                // Read the document again, so that a later alias with the same equivalent sees this value.
                 current = self.document.get()?;
             }
         }
@@ -185,7 +186,8 @@ impl Translation<'_> {
         Ok(())
     }
 
-    /// Removes BadBatch's table `cluster`. Any key that is still in it is unknown.
+    /// Removes BadBatch's table `cluster`. The earlier steps have taken out the keys that they know, so this
+    /// reports each remaining key as an error.
     fn remove_cluster_table(&mut self) -> Result<(), ConfigError> {
         if let Some(Value::Object(rest)) = self.document.get::<Value>()?.get("cluster") {
             for key in rest.keys() {
@@ -194,7 +196,9 @@ impl Translation<'_> {
                 self.errors.push(problem.at(format!("/cluster/{key}")).help(help));
             }
         }
-        if self.written.get("cluster").is_some_and(|it| it.is_object() || it.is_null()) {
+        // A value of any other type stays, so that reading the configuration reports it.
+        let is_table_or_empty = self.written.get("cluster").is_some_and(|it| it.is_object() || it.is_null());
+        if is_table_or_empty {
             self.document.remove("/cluster");
         }
         Ok(())
@@ -206,9 +210,9 @@ impl Translation<'_> {
 fn join_host_and_port(document: &mut Document, written: &Value) -> Result<(), ConfigError> {
     let server = &written["server"];
     let Some(address) = join_address(&server["host"], &server["port"]) else { return Ok(()) };
-    // If the file has both keys, this only removes `port`.
+    // Leave `host` as the only key: `port` becomes `host`, or is dropped if `host` exists.
     document.rename("/server/port", "/server/host");
-    // If the file has neither, this finds nothing to replace.
+    // Then give `host` the whole address. If the file has neither key, both steps do nothing.
     document.replace("/server/host", &json!(address).to_string())
 }
 

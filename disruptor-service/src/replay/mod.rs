@@ -115,11 +115,12 @@ impl<D: Declaration> Replay<D> {
         let mut stored = self.open()?;
         let manifest = self.plan(stored.survey.clone())?.manifest;
         let recovery = self.recover(&mut stored, &manifest)?;
-        // The recovery hasn't checked the entries before `recovery.first`, so replay again from further back.
+        // The recovery has checked only the entries from its snapshot on. Replay again from further back.
         let Some(oldest) = self.oldest_start_before(recovery.first, &stored, &manifest) else {
             return Ok(recovery);
         };
         let mut verified = self.check(&stored, &oldest.survey, &manifest)?;
+        // The longer replay comes first, because it can find an earlier difference.
         verified.difference = verified.difference.or(recovery.difference);
         // Only the recovery shows what a real start would do.
         verified.starts = recovery.starts;
@@ -220,6 +221,7 @@ impl<D: Declaration> Replay<D> {
         if last < 0 {
             return Err(unreadable("the log is empty"));
         }
+        // The oldest state is the one at the earliest start. For a start at 0, it is the one after entry 0.
         let oldest = latest_first.last().map_or(0, Start::last_included).max(0);
         let no_state = || {
             unreadable(format!("the log has no state at sequence {sequence}; choose from {oldest} to {last}"))
@@ -257,15 +259,18 @@ impl<D: Declaration> Replay<D> {
         Ok(if verified.difference.is_some() { ExitCode::from(1) } else { ExitCode::SUCCESS })
     }
 
+    /// Reads the service's stored data, and adds the skips that this build's settings force.
     fn open(&self) -> Result<Stored, Failure> {
         let log = LogDirectory::open(&self.log)?;
         let config = &self.shared.config;
+        // `Storage` would mean that the service retries by itself, which a replay doesn't.
         let as_unreadable =
             |it: Failure| if it.kind == FailureKind::Storage { unreadable(it.reason) } else { it };
         let mut decisions = Decisions::load(&log).map_err(as_unreadable)?;
         for sequence in &config.forced_skips {
             decisions.force_skip(*sequence);
         }
+        // A replay writes no outputs, so the survey needn't know which ones are stored.
         let written_outputs = None;
         let survey = survey(&log, &lock(&self.shared.recipe), config, &decisions, written_outputs);
         Ok(Stored { survey: survey.map_err(as_unreadable)?, log, decisions })
@@ -342,7 +347,8 @@ impl<D: Declaration> Replay<D> {
         Ok(Pass { entries: stored.log.journal.replay(machine.next()).map_err(unreadable)?, machine })
     }
 
-    /// Replays from where this build would start on `survey`, and compares its results with the stored ones.
+    /// Replays the log, and compares this build's results with the recorded ones. `survey` has the snapshots
+    /// from which the replay may begin.
     fn check(&self, stored: &Stored, survey: &Survey, manifest: &Manifest) -> Result<Verification, Failure> {
         let pass = self.start(stored, survey.clone())?;
         let compared = Compared {
@@ -424,10 +430,10 @@ impl fmt::Display for Verification {
         let Self { first, calls, unverified, .. } = self;
         let Some(difference) = &self.difference else {
             write!(f, "no difference in {} calls, from sequence {first} on", calls - unverified)?;
-            return match unverified {
-                0 => Ok(()),
-                _ => write!(f, "; the log has no hashes yet for {unverified} more calls"),
-            };
+            if *unverified > 0 {
+                write!(f, "; the log has no hashes yet for {unverified} more calls")?;
+            }
+            return Ok(());
         };
         write!(f, "first difference at sequence {}: {}", difference.sequence, difference.reason)?;
         for (name, bytes) in [("input", &difference.input), ("reply of this build", &difference.reply)] {

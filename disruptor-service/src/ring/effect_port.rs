@@ -89,7 +89,8 @@ impl EffectPort {
         self.update_outbox(0, change)
     }
 
-    /// Moves the position forward, in memory only.
+    /// Moves the effect's position forward, in memory only. A simulation, or a process that doesn't own the
+    /// log, has no stored position, and uses `unstored` instead.
     #[inline]
     pub(crate) fn advance(&self, next: Sequence) {
         match &self.position {

@@ -40,12 +40,14 @@ fn receive_all(attachment: &mut Attachment, resume: &mut Resume) -> Vec<Vec<u8>>
     // One read passes on only a limited number of messages.
     let mut has_more = true;
     while has_more {
-        attachment.read(Sequence::MAX, |number, message| {
+        let of_all_entries = Sequence::MAX;
+        attachment.read(of_all_entries, |number, message| {
             resume.received = number + 1;
             resume.time = message.time;
             messages.push(message.json.to_vec());
             true
         });
+        // `next_sequence` is `MAX` if no message is left.
         has_more = attachment.next_sequence != Sequence::MAX;
     }
     // The last message isn't acknowledged, as if its acknowledgement were still in flight.
@@ -138,8 +140,8 @@ impl Clients {
         }
     }
 
-    /// Reads a connected client's new messages, and returns how many there were. Fails unless they are those
-    /// that the stages have sent.
+    /// Reads a client's new messages, and returns how many there were: 0 if it isn't connected, or its
+    /// session has closed. Fails unless they are the messages that the stages have sent.
     pub(super) fn read(&mut self, number: u64) -> Result<u64, Found> {
         let Some(Client { resume, attachment: Some(attachment), .. }) = self.clients.get_mut(&number) else {
             return Ok(0);

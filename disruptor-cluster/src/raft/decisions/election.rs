@@ -42,7 +42,7 @@ pub(crate) fn decide<'a>(
     if let Some(leader) = latest_leader_of_history(others, history) {
         return Step::Follow(leader);
     }
-    // Another history has a leader, and this replica has applied nothing of its own.
+    // The cluster's leader has another history. A replica that has applied nothing gives up its own for it.
     if !own.has_applied && cluster_leader.is_some() {
         return Step::Forget;
     }
@@ -71,7 +71,9 @@ fn decide_without_history<'a>(leader: Option<&'a Standing>, others: &[Standing])
     let has_log = others.iter().any(|it| it.history.is_some());
     match leader {
         Some(leader) => Step::Follow(leader),
+        // The group exists, but has no leader through which this replica could join.
         None if has_log => Step::Stuck,
+        // No replica that responds has a log, so the group has yet to be founded.
         None => Step::Found,
     }
 }
@@ -101,13 +103,13 @@ fn decide_election(
     if is_overdue {
         return Step::Stand;
     }
-    // Don't stand against another candidate, such as the successor in a handover, because that would depose
-    // it. Look among the replicas that still follow, too: a successor that already stands may not have
-    // noticed yet that it follows nobody.
+    // Standing would depose another candidate, such as the successor in a handover. That successor may still
+    // report that it follows, so search all eligible replicas.
     let mut rivals = eligible.filter(|it| it.replica != own.replica);
     if rivals.any(|it| is_candidate(it, own)) {
         return Step::Wait;
     }
+    // The best candidate has the latest log. Readiness and then the rank break a tie.
     let best =
         leaderless.filter(|it| it.is_voter).max_by_key(|it| (it.last, it.is_ready, key.rank(it.member.disk)));
     if best.is_some_and(|best| best.replica == own.replica) { Step::Stand } else { Step::Wait }
@@ -124,16 +126,16 @@ fn are_majority<'a>(members: &Members, replicas: impl Iterator<Item = &'a Standi
     members.is_majority(|id| replicas.clone().any(|it| it.replica == id))
 }
 
-/// Whether `other` stands for election, as far as the replica `own` knows.
+/// Whether the replica `own` should regard `other` as a candidate in a running election.
 fn is_candidate(other: &Standing, own: &Standing) -> bool {
     let votes_for_itself = other.vote.leader == other.replica;
     if !votes_for_itself {
         return false;
     }
     match other.vote.cmp(&own.vote) {
-        // Even a winner counts until `own` knows of the victory, which the winner must sync first.
+        // The vote is news to `own`. Even a won vote counts, because the winner must sync before it tells.
         Ordering::Greater => true,
-        // Nobody waits for a former leader, whose victory is known.
+        // If `own` already knows that the vote was won, the election is over: `other` is a former leader.
         Ordering::Equal => !other.vote.is_won,
         Ordering::Less => false,
     }

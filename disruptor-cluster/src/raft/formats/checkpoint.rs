@@ -33,7 +33,8 @@ impl Checkpoint {
         self.applied.last.is_none() && self.past == Past::Nothing
     }
 
-    /// Returns the checkpoint of a replica with a new id and an empty log, which keeps its events.
+    /// Returns the checkpoint with which this replica starts over, with a new id and an empty log. The
+    /// replica keeps its events, so `past` still says where they come from.
     pub(crate) fn renewed(&self) -> Self {
         let Self { disk, births, past, .. } = *self;
         Self { replica: fastrand::u64(1..), disk, births, past, ..Self::default() }

@@ -35,8 +35,8 @@ impl Replica {
     /// time, so only an idle or a former leader has to ask.
     pub(crate) async fn confirm_lead(&self) -> io::Result<Instant> {
         let mut end = *lock(&self.lease_end);
-        // The process may have been paused after the majority had replied, so a second round checks the
-        // renewed time too.
+        // The process may be paused right after the majority has replied, until the renewed time has passed
+        // too. So a second round checks that time, and asks once more if necessary.
         for _ in 0..2 {
             if self.leading().is_none() {
                 return Err(io::Error::other("this server no longer leads the pipeline"));

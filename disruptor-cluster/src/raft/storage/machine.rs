@@ -116,7 +116,8 @@ pub(crate) struct State {
 
 impl State {
     pub(crate) fn new(applied: Applied, is_partial: bool) -> Self {
-        let snapshot = applied.last.map(|_| applied.clone());
+        // `applied` serves as openraft's current snapshot. There is none before the first entry.
+        let snapshot = if applied.last.is_some() { Some(applied.clone()) } else { None };
         Self { checkpointed: applied.last, snapshot, applied, is_partial, ..Self::default() }
     }
 
@@ -147,8 +148,9 @@ impl State {
     /// Fails if the stream can't take the entry with this id, because it is closed or its lead has ended.
     fn check_entry(&self, id: Id) -> io::Result<()> {
         assert!(Some(id.index) > self.applied.last.map(|last| last.index), "entries are applied in order");
-        // The stream of a former leader has uncommitted events, so it must be opened again first.
-        let has_lost_lead = self.leading.is_some_and(|own| !id.is_from(own));
+        // Another leader's entry means that this replica's lead has ended. Its stream may still have
+        // uncommitted events, so it must be opened again before it takes that entry.
+        let has_lost_lead = self.leading.is_some_and(|own_ballot| !id.is_from(own_ballot));
         if self.is_closed || has_lost_lead {
             return Err(deposed());
         }
@@ -197,8 +199,10 @@ impl Applied {
     /// again. `part` is the state's last chunk.
     fn note_saved_state(&mut self, part: &Part) {
         self.large_states.remove(&part.consumer);
-        // Groups and notes are left out, apart from a service's snapshot.
-        if part.total >= LARGE_STATE_BYTES && !is_awaited(&part.consumer) {
+        // A group or a note can change without a new sequence, so it is always sent again. A service's
+        // snapshot doesn't count as a note here.
+        let is_group_or_note = is_awaited(&part.consumer);
+        if part.total >= LARGE_STATE_BYTES && !is_group_or_note {
             self.large_states.insert(part.consumer.clone(), part.next);
         }
     }
@@ -333,14 +337,15 @@ impl Shared {
     /// the log as it is now.
     fn next_checkpoint(&self, stored: &Checkpoint, applied: Applied) -> Checkpoint {
         let mut log = self.log.state();
-        // The replica that founds a group must not store its history and vote without the first entry, which
-        // has the members.
-        let has_begun = log.end > 0 || applied.last.is_some();
-        let history = if has_begun { log.history } else { stored.history };
-        let vote = if has_begun { log.vote } else { stored.vote };
+        // A group's first entry has its members. Until the founder has that entry, it must not store its new
+        // history and vote, so it keeps the old ones.
+        let has_first_entry = log.end > 0 || applied.last.is_some();
+        let history = if has_first_entry { log.history } else { stored.history };
+        let vote = if has_first_entry { log.vote } else { stored.vote };
         let first_needed_record = log.first_needed_record(applied.last);
         let needed_records = (first_needed_record, log.end);
         drop(log);
+        // `past` says where the events come from, and outlives the history if the replica is renewed.
         let past = history.map_or(stored.past, Past::Raft);
         Checkpoint { history, past, vote, applied, log: needed_records, ..*stored }
     }
@@ -349,7 +354,8 @@ impl Shared {
     fn release_records_before(&self, first_needed: Sequence) -> io::Result<()> {
         let mut wal = self.log.wal();
         wal.release(first_needed);
-        // A quiet log must not keep events long after retention by age has removed them from the stream.
+        // Released records may stay on the disk for long if the log is quiet. With retention by age, erase
+        // them, or the log would keep events that the stream has removed.
         if let Some(age) = self.stream.retention_age() {
             wal.erase(first_needed, age)?;
         }
@@ -414,8 +420,8 @@ impl Machine {
         self.world.unblock(move || job(&machine))
     }
 
-    /// If too many events are only in memory, waits until the journal has the applied ones, or fails to take
-    /// them.
+    /// If too many events are only in memory, waits until the journal has synced all applied events. A
+    /// failure of the journal ends the wait too, and isn't reported here.
     pub(crate) async fn wait_for_journal(&self) {
         if self.stream.unwritten_bytes() > MAX_UNWRITTEN_BYTES {
             let next = *self.next.borrow();
@@ -538,7 +544,8 @@ impl RaftStateMachine<Types> for Machine {
             copy_stream(self.clone()).await?;
         }
         self.replace_applied(applied);
-        // The log has a gap before its next entry, which only a checkpoint closes.
+        // The log lacks the entries that the snapshot replaces. `end_catch_up` stores a checkpoint, so that a
+        // restart doesn't need them.
         self.unblock(Shared::end_catch_up).await?;
         self.state().installing = None;
         Ok(())

@@ -40,8 +40,9 @@ fn with_hyper(input: &[u8]) -> Vec<Parsed> {
     });
     let stream = TokioIo::new(tokio::io::join(input, tokio::io::sink()));
     let mut connection = Box::pin(http1::Builder::new().half_close(true).serve_connection(stream, service));
-    // The input never blocks, so the connection only yields to let other tasks run.
-    let has_ended = (0..input.len() + 16).any(|_| connection.as_mut().now_or_never().is_some());
+    // The input never blocks, so polling in a loop needs no runtime. The generous limit only prevents a hang.
+    let max_polls = input.len() + 16;
+    let has_ended = (0..max_polls).any(|_| connection.as_mut().now_or_never().is_some());
     assert!(has_ended, "hyper has reached the end of the input");
     drop(connection);
     requests.into_inner()
@@ -74,7 +75,9 @@ fn with_fast_path(input: &[u8], chunk_bytes: usize) -> (Vec<Parsed>, Vec<u8>) {
 #[cfg_attr(not(feature = "_fuzzing"), expect(unreachable_pub, reason = "only the feature exports it"))]
 pub fn check_fast_path(input: &[u8]) {
     let in_one_packet = with_fast_path(input, input.len().max(1));
-    let in_small_packets = with_fast_path(input, 1 + input.len() % 23);
+    // The size is arbitrary. It depends on the input, so that a fuzzer tries many sizes.
+    let small_packet_bytes = 1 + input.len() % 23;
+    let in_small_packets = with_fast_path(input, small_packet_bytes);
     assert_eq!(in_small_packets, in_one_packet);
 
     let (mut requests, rest) = in_one_packet;

@@ -96,9 +96,10 @@ impl Losses {
     fn update(self, total: u64, now: Instant) -> Self {
         // A counter that decreases has been reset.
         let added = total.checked_sub(self.total).unwrap_or(total);
-        let is_recent = self.last.is_some_and(|last| now - last < LOSS_WINDOW);
-        let recent = added + if is_recent { self.recent } else { 0 };
-        Self { total, recent, last: if added > 0 { Some(now) } else { self.last } }
+        let is_last_loss_recent = self.last.is_some_and(|last| now - last < LOSS_WINDOW);
+        let carried_over = if is_last_loss_recent { self.recent } else { 0 };
+        let last = if added > 0 { Some(now) } else { self.last };
+        Self { total, recent: carried_over + added, last }
     }
 }
 

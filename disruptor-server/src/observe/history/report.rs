@@ -49,7 +49,7 @@ impl Frame {
 
     /// Returns the time at which the first step begins.
     fn start(&self) -> String {
-        // Stored points are numbered by their end time, so the first one begins where the previous one ends.
+        // Point `n` ends `n * seconds_per_stored` seconds after 1970. So it begins where point `n - 1` ends.
         let previous = self.first_stored.saturating_sub(1);
         let start = time_of(previous * self.seconds_per_stored());
         humantime::format_rfc3339_seconds(start).to_string()

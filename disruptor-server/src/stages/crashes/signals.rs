@@ -57,7 +57,8 @@ pub(super) fn leave() {
     CURRENT.set(None);
 }
 
-/// Installs the handlers, once for the whole process.
+/// Makes a fatal signal, or a call of `exit`, record the thread's current `Place`. Only the first call in a
+/// process has an effect.
 pub(super) fn install() {
     static INSTALLED: Once = Once::new();
     INSTALLED.call_once(|| {
@@ -66,6 +67,7 @@ pub(super) fn install() {
             // the calls. The handler has the signature that `SA_SIGINFO` requires.
             unsafe {
                 let mut action: libc::sigaction = mem::zeroed();
+                // Read the current action, which `on_signal` passes the signal on to.
                 if libc::sigaction(signal, ptr::null(), &mut action) != 0 {
                     continue;
                 }
