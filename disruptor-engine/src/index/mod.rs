@@ -129,15 +129,16 @@ fn read_runs(directory: &Path, tail: &Tail, first: Sequence) -> Result<Vec<Run>,
     Ok(runs)
 }
 
-/// Returns a number that is the same for runs of similar size. It grows by 1 for each `MERGE_FACTOR` times as
-/// many records.
+/// Returns a number that is the same for runs of similar size. The runs of each class are about
+/// `MERGE_FACTOR` times as large as those of the class below.
 fn size_class(run: &Run) -> u32 {
     (run.records() / MIN_TIER_RECORDS).max(1).ilog(MERGE_FACTOR)
 }
 
 /// Removes the file of each run that overlaps an earlier one. Returns the other runs, the oldest first.
 fn remove_overlaps(directory: &Path, mut runs: Vec<Run>) -> Vec<Run> {
-    // A crash during a merge leaves both the merged run and its parts. The merged run sorts first.
+    // A crash during a merge leaves both the merged run and its parts. Among runs with the same start, the
+    // longest sorts first, so the merged run is kept.
     runs.sort_unstable_by_key(|run| (run.first, -run.end));
     let mut kept: Vec<Run> = Vec::new();
     for run in runs {
@@ -189,7 +190,10 @@ impl Index {
         if self.end() == self.first {
             return Ok(tail.first_sequence()? != self.first);
         }
-        Ok(tail.open_segment(self.runs.first().unwrap_or(&self.buffer).segment)?.is_none())
+        // Retention removes the oldest segment first.
+        let oldest_run = self.runs.first().unwrap_or(&self.buffer);
+        let is_segment_removed = tail.open_segment(oldest_run.segment)?.is_none();
+        Ok(is_segment_removed)
     }
 
     /// Indexes some more events below `limit`. It may stop earlier, to limit the work of one call.
@@ -197,7 +201,7 @@ impl Index {
     /// # Errors
     /// The outer error comes from the journal. The inner error means that the index can't be written.
     pub(crate) fn extend(&mut self, tail: &Tail, limit: Sequence) -> Result<io::Result<()>, Error> {
-        // Only the gap before the runs in `later` needs indexing.
+        // `later` has intact runs after a gap, the oldest last. Only that gap needs indexing.
         let gap_end = self.later.last().map_or(Sequence::MAX, |run| run.first);
         let mut events = tail.follow_near(self.end(), self.buffer.segment, self.buffer.last_frame)?;
         if let Err(write_error) = self.fill_buffer(tail, &mut events, limit.min(gap_end))? {
@@ -211,8 +215,8 @@ impl Index {
         Ok(Ok(()))
     }
 
-    /// Adds the `events` below `limit` to the buffer, until it is full or `STEP_BYTES` are read. The errors
-    /// are those of `extend`.
+    /// Adds the `events` below `limit` to the buffer, until it is full, `STEP_BYTES` are read, or a segment
+    /// begins. The outer error comes from the journal, and the inner one from writing the index.
     fn fill_buffer(
         &mut self,
         tail: &Tail,
@@ -344,12 +348,13 @@ impl Index {
         }
     }
 
-    /// Merges the newest runs, as long as `MERGE_FACTOR` or more in a row are in the same segment as the last
-    /// one, and of similar or smaller size.
+    /// Merges the newest runs if at least `MERGE_FACTOR` of them in a row are mergeable. The merged run is
+    /// larger, so it may cause another merge.
     fn merge_similar_runs(&mut self) -> io::Result<()> {
         while let Some(last) = self.runs.last() {
-            let is_part = |run: &&Run| run.segment == last.segment && size_class(run) <= size_class(last);
-            let count = self.runs.iter().rev().take_while(is_part).count();
+            let is_mergeable =
+                |run: &&Run| run.segment == last.segment && size_class(run) <= size_class(last);
+            let count = self.runs.iter().rev().take_while(is_mergeable).count();
             if count < MERGE_FACTOR as usize {
                 break;
             }

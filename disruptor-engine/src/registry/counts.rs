@@ -53,6 +53,7 @@ impl Counts {
     }
 
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
+        // Each number is a chunk of 8 bytes. The checksum has only 4, so it is the remainder.
         let (numbers, checksum) = bytes.as_chunks();
         let numbers: [[u8; 8]; 6] = numbers.try_into().ok()?;
         let [passed, filtered, rejected, dead, expired, uncounted] = numbers.map(u64::from_le_bytes);

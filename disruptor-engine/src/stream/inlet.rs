@@ -74,8 +74,8 @@ impl Inlet {
     ) -> Result<Sent<T>, PublishError> {
         loop {
             let queue = self.queue(core, waits)?;
-            // A loss is recorded before the next queue is created. So if an event was lost before this queue
-            // was created, this check detects the loss.
+            // Check only after getting the queue. A loss is recorded before the next queue is created, so no
+            // loss in an earlier queue is missed.
             if previous.is_some_and(Receipt::is_lost) {
                 let reason = "the journal has lost earlier events".to_owned();
                 return Err(PublishError::Unavailable { reason });
@@ -151,6 +151,7 @@ impl StreamCore {
         let is_for_publisher = true;
         self.wake(&mut state, is_for_publisher)?;
         match &*state {
+            // There is no open queue yet. `Full` tells the caller to try again.
             State::Suspending(_) | State::Idle(_) | State::Waking => Err(PublishError::Full),
             State::Open(queue) if !queue.is_open() => {
                 Err(PublishError::Unavailable { reason: "the journal has just failed".to_owned() })

@@ -63,7 +63,8 @@ impl Server {
         let policy = Policy::new(&config.server, &config.options, &builder.data);
         let app = Arc::new(App::new(pipelines, cluster, observer, policy, acceptor, builder.logs));
 
-        // If the start is slow, requests arrive before the configured pipelines exist, and then create them.
+        // If the start is slow, a request may arrive before its configured pipeline exists. This lets the
+        // request create the pipeline.
         app.pipelines.expect(&config.pipelines);
         let (started, connections) = serve_later(&runtime, listener, &app, max_start_delay(&builder));
         let opener = open_and_create_pipelines(&app, config)?;
@@ -164,9 +165,8 @@ fn start_upkeep(runtime: &Runtime, app: &App) -> Result<Watch, Error> {
     Ok(watch)
 }
 
-/// Spawns the task that serves requests, which begins once the returned sender reports that the start has
-/// finished, or after `max_delay`. If the sender is dropped before then, the start has failed, and nothing is
-/// served.
+/// Spawns the task that serves requests. The task first waits up to `max_delay` for the returned sender to
+/// report that the start has finished.
 fn serve_later(
     runtime: &Runtime,
     listener: TcpListener,
@@ -176,6 +176,7 @@ fn serve_later(
     let (started, has_started) = oneshot::channel();
     let serve = http::serve(listener, Arc::clone(app), http::routes(Arc::clone(app)));
     let connections = runtime.spawn(async move {
+        // A failed start drops the sender, which gives the inner error. A timeout gives the outer one.
         let has_failed = matches!(tokio::time::timeout(max_delay, has_started).await, Ok(Err(_)));
         if !has_failed {
             serve.await;
@@ -233,6 +234,7 @@ pub(super) fn create_pipelines(app: &App, config: Config) -> Result<(), Error> {
 /// Creates a pipeline on this server, unless it exists. An existing pipeline keeps its definition.
 fn create_local_pipeline(app: &App, definition: Definition) -> Result<(), Error> {
     let name = definition.name.clone();
+    // A configuration that gives only the name doesn't conflict with any stored definition.
     let accepts_any_definition = has_only_name(&definition);
     if accepts_any_definition && app.pipelines.get(&name).is_some() {
         return Ok(());

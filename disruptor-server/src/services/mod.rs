@@ -102,14 +102,14 @@ impl Services {
     pub(crate) fn new(added: &[(String, Arc<dyn Backend>)]) -> Result<Self, Vec<Problem>> {
         let mut hosts = BTreeMap::new();
         let mut problems = Vec::new();
+        let is_outputs_name = |name: &String| added.iter().any(|(other, _)| outputs_name(other) == *name);
         for (name, backend) in added {
             problems.extend(check_query_names(name, &backend.query_names()));
             if name.len() > MAX_NAME_BYTES || !is_plain_name(name) {
                 let text = format!("`{}` isn't a valid name for a service", name.escape_debug());
                 let help = format!("use 1 to {MAX_NAME_BYTES} ASCII letters, digits, `-` and `_`");
                 problems.push(Problem::new(text).help(help));
-            } else if hosts.contains_key(name) || added.iter().any(|(other, _)| outputs_name(other) == *name)
-            {
+            } else if hosts.contains_key(name) || is_outputs_name(name) {
                 let text = format!("two services need the pipeline `{name}`");
                 problems.push(Problem::new(text).help("rename one of the services"));
             } else if !matches!(backend.phase(), (Phase::Detached, _)) {

@@ -335,8 +335,10 @@ impl ClusterSettings {
         let mut raft = RaftSettings::new(self.node(), peers.clone(), directory);
         raft.cluster = self.name.clone().unwrap_or(raft.cluster);
         raft.lease = self.lease.map_or(raft.lease, |lease| lease.0);
+        // Peers couldn't find a random port, so with port 0, Raft listens at its address in `peers`.
         raft.bind = self.bind.filter(|it| it.port() != 0);
         raft.url = url.to_owned();
+        // Without configured peers, the option may be left over from NATS, where it means something else.
         raft.bootstrap_expect = if options.peers.is_some() { options.bootstrap_expect } else { None };
         raft.secrets =
             self.secrets.iter().map(|it| membership::Secret::new(it.reveal())).collect::<Result<_, _>>()?;

@@ -37,8 +37,8 @@ impl Watch {
         self.adopt_manifest(log, ports, next)
     }
 
-    /// Fails if the run no longer fits the decisions. A new skip needs a new plan at once, because this
-    /// replica's build may not fail at the skipped call.
+    /// Fails if the run no longer fits the decisions. A new skip needs a new plan at once. Otherwise this
+    /// replica could apply the skipped call, if its build doesn't fail at that call.
     fn check_decisions(&mut self, log: &Stream) -> Result<(), RunError> {
         let version = Some(log.note_version(decisions::NOTE));
         if version == self.skips_version {
@@ -69,12 +69,12 @@ impl Watch {
     }
 
     /// Whether `other` has the same rules as the plan for the entries below `next`, which the run has read.
-    /// If not, it comes too late for this run.
     fn has_same_rules_below(&self, other: &Manifest, next: Sequence) -> bool {
-        // The rules change at `strict_from`, which may therefore move only among the unread entries.
+        // From `strict_from` on, stricter rules apply to timers and outputs.
         let ours = self.planned.strict_from;
         let theirs = other.strict_from;
-        ours == theirs || (ours >= next && theirs >= next)
+        let no_read_entry_is_strict = ours >= next && theirs >= next;
+        ours == theirs || no_read_entry_is_strict
     }
 
     /// Lets the run go on under a manifest that is stored in the log.
@@ -97,16 +97,17 @@ impl Watch {
         has_same_skips && still_accepts_divergence
     }
 
-    /// Returns true if the run needs a new plan before it can go live with a log that ends at `end`. A change
-    /// such as a new stateful stage or a reshard applies from the end of the log on, so the plan must have
-    /// that sequence for it.
+    /// Returns true if the run needs a new plan before it can go live with a log that ends at `end`. A new
+    /// stateful stage, a reshard or a similar change must take effect at `end`, and the plan may have another
+    /// sequence for it.
     pub(crate) fn is_premature(&self, end: Sequence) -> bool {
         self.has_unplaced_change(end) || self.has_changes_for_other_end(end)
     }
 
-    /// Whether the plan has a change that has no place yet in a log that ends at `end`.
+    /// Whether the plan has a change that takes effect only after `end`, the end of the log.
     fn has_unplaced_change(&self, end: Sequence) -> bool {
-        // A standby plans each change at `UNRECORDED`, which lies after every entry.
+        // A standby doesn't know where the log ends, so it plans each change at `UNRECORDED`, the highest
+        // sequence.
         let plan = &self.planned;
         if plan.messages_from == UNRECORDED || plan.rebuilt_at == UNRECORDED {
             return true;
@@ -131,7 +132,8 @@ impl Watch {
     /// the leader takes after that sequence.
     pub(crate) fn adopts_snapshot_after(&self, build: u32) -> Option<Sequence> {
         let leader_runs_same_build = self.stored.build == build;
-        // A new build may keep more in its states, and each replica began to do that at its own upgrade.
+        // A new build may keep more in its states. The replicas were upgraded at different entries, so their
+        // states may differ.
         let states_may_differ = !self.stored.shares_states(self.first);
         if leader_runs_same_build && states_may_differ { Some(self.stored.build_from) } else { None }
     }
@@ -165,8 +167,10 @@ impl Watch {
 
     /// Whether the last leader had another `build`, or may have had other states than this run.
     fn may_differ_from_last_leader(&self, manifest: &Manifest, ports: &Ports, build: u32) -> bool {
-        // Earlier releases don't record the build, but it had at least the log's version.
-        let last_build = i64::from(manifest.build).max(ports.version.get());
+        // A build is identified by its version. Earlier releases don't record it in the manifest, but the
+        // last leader had at least the version of the log's latest entry.
+        let version_of_log = ports.version.get();
+        let last_build = i64::from(manifest.build).max(version_of_log);
         last_build != i64::from(build) || !manifest.shares_states(self.first)
     }
 }

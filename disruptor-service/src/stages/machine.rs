@@ -226,9 +226,9 @@ impl<D: Declaration> Machine<D> {
     /// Returns the stage's name and the worker's index for each stateful worker that gets this input. The
     /// result is empty if the input can't be decoded, or if a stage fails.
     pub(crate) fn route(&mut self, input: &[u8]) -> Vec<(&'static str, u32)> {
-        // A router's stateful workers don't run their handlers. A call only sets their `has_ignored_call`,
-        // which must be clear again for the next call.
+        // In a router, a stateful worker that gets the call only sets its flag `has_ignored_call`.
         if self.run_call(input).is_err() {
+            // Clear the flags for the next call.
             for port in &self.ports.workers {
                 port.has_ignored_call.set(false);
             }
@@ -236,8 +236,9 @@ impl<D: Declaration> Machine<D> {
         }
         let mut reached = Vec::new();
         for port in &self.ports.workers {
-            let was_set = port.has_ignored_call.set(false);
-            if was_set {
+            // `set` clears the flag for the next call, and returns its old value.
+            let got_call = port.has_ignored_call.set(false);
+            if got_call {
                 reached.push((D::STAGES[port.stage].name, port.worker as u32));
             }
         }
@@ -291,6 +292,7 @@ impl<D: Declaration> Machine<D> {
 
     /// Returns the entries for the scheduled calls that are due.
     pub(crate) fn due_calls(&mut self, now: u64, max_calls: usize) -> Result<Vec<OwnCall>, Failure> {
+        // This marker asks each worker for its calls that are due by `timer`. They arrive in the ports.
         self.slot.header = Header { timer: now, flags: Header::ASKS_FOR_CALLS, ..self.sequencer.marker() };
         self.run_slot()?;
         Ok(self.ports.take_due_calls(now, self.next(), max_calls).unwrap_or_default())
@@ -313,8 +315,8 @@ impl<D: Declaration> Machine<D> {
         if let Some(reply) = D::written_reply(&mut self.slot.event)
             && self.slot.header.is_call()
         {
-            let is_checked = true;
-            encode_reply(&mut self.buffer, reply, is_checked)?;
+            let must_read_back = true;
+            encode_reply(&mut self.buffer, reply, must_read_back)?;
         }
         Ok(())
     }
@@ -328,8 +330,8 @@ impl<D: Declaration> Machine<D> {
         if let Some(reply) = D::written_reply(&mut self.slot.event)
             && self.slot.header.is_call()
         {
-            let is_checked = false;
-            results.reply = encode_reply(&mut self.buffer, reply, is_checked).ok().map(<[u8]>::to_vec);
+            let must_read_back = false;
+            results.reply = encode_reply(&mut self.buffer, reply, must_read_back).ok().map(<[u8]>::to_vec);
         }
         self.collect_outputs(&mut results);
         Ok(results)

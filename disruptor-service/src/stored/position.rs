@@ -37,6 +37,7 @@ impl Position {
         format!("message:{}/{:x}/{:x}", self.next - 1, self.time, self.hash)
     }
 
+    /// Reverses `to_causation`. The position lies after the message, so `next` is its number plus 1.
     pub(crate) fn from_causation(causation: &str) -> Option<Self> {
         let (number, rest) = causation.strip_prefix("message:")?.split_once('/')?;
         let (time, hash) = rest.split_once('/')?;

@@ -162,6 +162,7 @@ impl Backfill {
     ) -> Result<Filled, BoxError> {
         let next = outputs.next_sequence();
         let own = OwnOutputs { next, is_empty: outputs.first_sequence()? == next };
+        // A server with an earlier release can't send its outputs. Wait for it only if a hole would remain.
         let waits_for_old_releases = self.has_hole(own);
         let survey = cluster.survey(service, waits_for_old_releases);
         let leader = cluster.status(service).and_then(|status| status.leader);
@@ -210,6 +211,7 @@ impl Backfill {
             // A silent voter may have the only copy.
             Filled::Waiting
         } else if own.is_empty && self.has_hole(own) {
+            // Give up the older outputs, and begin with the first one that this replica can compute.
             Filled::BeginAt(self.computable)
         } else {
             Filled::Done
@@ -223,7 +225,8 @@ impl Cluster {
         let first = outputs.first_sequence()?;
         let next = outputs.committed();
         let is_longer = |(_, offer): &(String, Offer)| offer.first < first && offer.next >= next;
-        Ok(first > 0 && self.offers(service).iter().any(is_longer))
+        let lacks_beginning = first > 0;
+        Ok(lacks_beginning && self.offers(service).iter().any(is_longer))
     }
 
     /// Whether another server has outputs that this one could copy.
@@ -314,12 +317,14 @@ impl Cluster {
         let hosted = self.pipelines.get(&outputs_name(request.service))?;
         let outputs = hosted.pipeline.stream();
         if is_outdated(&self.pipelines.stream_directory(request.service), outputs.directory()).ok()? {
+            // A divergence was accepted, so another replica's outputs are the right ones.
             return Some(Response::Nothing);
         }
         let first = outputs.first_sequence().ok()?;
         let next = outputs.committed();
         let (part, is_last_part) = match request.wanted {
             Some((from, offset)) => self.read_part(outputs, from..next, offset)?,
+            // The other server asks only which outputs there are.
             None => (Vec::new(), true),
         };
         Some(Response::Outputs(Offer { first, next, part, is_last_part }))
@@ -329,9 +334,10 @@ impl Cluster {
     /// byte `offset`, and whether it is the last part.
     fn read_part(&self, outputs: &Stream, wanted: Range<Sequence>, offset: usize) -> Option<(Vec<u8>, bool)> {
         let part_bytes = MAX_PART_BYTES.min(self.backend().max_request_bytes() / 2);
-        // The list is encoded anew for each part, and must come out the same each time. So it gets several
-        // outputs only if they fit into half a part, and only a list with one large output is ever split.
-        let list = encode_first_outputs(outputs, wanted, part_bytes / 2)?;
+        // Each request encodes the list anew, and new outputs could change a list of several. So such a list
+        // must fit into one part. Only a list with a single large output is ever split.
+        let max_output_bytes = part_bytes / 2;
+        let list = encode_first_outputs(outputs, wanted, max_output_bytes)?;
         let rest = list.get(offset..)?;
         let is_last_part = rest.len() <= part_bytes;
         let part = if is_last_part { rest } else { &rest[..part_bytes] };

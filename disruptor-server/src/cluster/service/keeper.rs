@@ -168,7 +168,7 @@ impl Keeper {
         let reopened = self.repairer.reopen(cluster);
         let name = outputs_name(&self.host.name);
         let Some(outputs) = cluster.pipelines.get(&name) else {
-            // An error in `reopened` must not end the turn here, because the outputs may need another repair.
+            // Ignore a failure to reopen them: the outputs may be too damaged to open, and need a repair.
             return self.check_unopened(cluster, &name);
         };
         reopened?;
@@ -256,8 +256,9 @@ impl Keeper {
             self.prepare_replacement(turn)?;
             return Ok(Condition::Misfit { reason });
         }
-        // Older outputs are copied only before the service runs.
-        if turn.state == LogState::Restored { self.examine_filling(turn) } else { Ok(Condition::Usable) }
+        // Older outputs are copied from another server only before the service runs.
+        let is_before_run = turn.state == LogState::Restored;
+        if is_before_run { self.examine_filling(turn) } else { Ok(Condition::Usable) }
     }
 
     /// Remembers the damage in the outputs of a replicated service, and returns the damaged file.
@@ -322,6 +323,7 @@ impl Keeper {
         if turn.leads {
             self.lead_stages(turn)?;
         } else if is_due(self.open.copied, COPY_INTERVAL) {
+            // A standby keeps up with the progress of the leader's stages.
             self.import_progress(turn)?;
         }
         self.look_for_older_outputs(turn)?;
@@ -332,7 +334,8 @@ impl Keeper {
     fn serve_local(&self, turn: &Turn<'_>) {
         self.host.advance_log(LogState::Restored, LogState::Usable);
         let takes_over = turn.leads && !self.host.replica.runs_stages();
-        // A local service has no replica that must get the notes first.
+        // Retention of the outputs waits until their notes are replicated. A local service has no replicas,
+        // so confirm all notes at once.
         turn.mirror.confirm_notes(turn.mirror.saved_notes());
         if takes_over {
             self.take_over_stages(turn);
@@ -396,10 +399,11 @@ impl Keeper {
 
     /// Stores the progress of the outputs' stages and groups in the log's notes, which are replicated.
     fn export_progress(&mut self, turn: &Turn<'_>) -> Result<(), BoxError> {
-        let notes = turn.mirror.saved_notes();
+        // Count the notes first, because the export may miss a note that is saved while it runs.
+        let note_count = turn.mirror.saved_notes();
         self.open.progress.export(turn.log, turn.outputs.stream())?;
         export_groups(turn.log, turn.outputs)?;
-        self.open.exported_notes = notes;
+        self.open.exported_notes = note_count;
         self.record_copy(turn)
     }
 
@@ -411,24 +415,28 @@ impl Keeper {
 
     /// Records when the progress was copied, and whether a standby lacks an output that a stage still needs.
     fn record_copy(&mut self, turn: &Turn<'_>) -> Result<(), BoxError> {
-        let first = turn.outputs.stream().first_sequence()?;
-        self.open.missing = self.open.progress.needed().filter(|needed| !turn.leads && *needed < first);
+        let oldest_output = turn.outputs.stream().first_sequence()?;
+        let first_needed = self.open.progress.needed();
+        let is_standby = !turn.leads;
+        self.open.missing = first_needed.filter(|needed| is_standby && *needed < oldest_output);
         self.open.copied = Some(Instant::now());
         Ok(())
     }
 
-    /// Counts the exported notes of the outputs as replicated once the log's notes are, which contain them.
+    /// Tells the outputs once their exported notes are replicated. Their retention waits for that.
     fn confirm_exported_notes(&self, turn: &Turn<'_>) {
-        if turn.log.wait_for_notes(Duration::ZERO) {
+        // The export has copied them into the log's notes.
+        let are_log_notes_replicated = turn.log.wait_for_notes(Duration::ZERO);
+        if are_log_notes_replicated {
             turn.mirror.confirm_notes(self.open.exported_notes);
         }
     }
 
-    /// Checks now and then whether another server has earlier outputs that this one should have, because
-    /// earlier releases started a new replica's outputs at a snapshot.
+    /// Checks now and then whether another server has older outputs that this one should have. A replica that
+    /// an earlier release has created may lack them, because its outputs began at a snapshot.
     fn look_for_older_outputs(&mut self, turn: &Turn<'_>) -> Result<(), BoxError> {
         let keeps_all = turn.outputs.spec().retention.unwrap_or_default() == Retention::All;
-        // Under a limited retention, a later start is normal, unless a stage needs the outputs before it.
+        // Under a limited retention, it is normal to lack older outputs, unless a stage needs them.
         let wants_older = keeps_all || self.open.missing.is_some();
         if wants_older && is_due(self.open.compared, COMPARE_INTERVAL) {
             self.open.lacks_outputs =
@@ -473,6 +481,7 @@ impl Keeper {
 
     /// Whether the outputs were computed from this replica of the log.
     fn outputs_come_from_log(&self, turn: &Turn<'_>) -> Result<bool, BoxError> {
+        // The lock keeps the log from losing its id before `has_origin` has recorded that id.
         let _origins = lock(&turn.cluster.origins);
         let id = turn.cluster.log_id(&self.host.name).ok_or("the id of the replicated log can't be read")?;
         has_origin(turn.log, id, turn.outputs.stream())
@@ -481,7 +490,8 @@ impl Keeper {
     /// Writes the file `DIVERGED` if the diverged service has added outputs, because they may be wrong.
     fn record_divergence(&mut self, turn: &Turn<'_>) -> Result<(), BoxError> {
         let outputs = turn.outputs.stream();
-        if !self.open.has_wrong_outputs && outputs.next_sequence() > self.open.outputs_at_start {
+        let is_recorded = self.open.has_wrong_outputs;
+        if !is_recorded && outputs.next_sequence() > self.open.outputs_at_start {
             files::replace(&outputs.directory().join(DIVERGED), b"")?;
             self.open.has_wrong_outputs = true;
         }

@@ -46,10 +46,10 @@ impl Progress {
 
     /// Records in a failure how many events were stored despite the failure.
     pub(super) fn fail(self, failure: ApiError) -> ApiError {
-        // If the idempotency key was rejected and this request stored nothing new, report no stored events.
-        // The events that matched were stored by the earlier request with that key.
-        let is_refused = failure.has_code(Code::IdempotencyKeyReused) && !self.has_new;
-        if is_refused { failure } else { failure.stored_before(self.events) }
+        // If the key is rejected before anything new is stored, the counted events belong to the earlier
+        // request with that key, so none are reported.
+        let is_wholly_refused = failure.has_code(Code::IdempotencyKeyReused) && !self.has_new;
+        if is_wholly_refused { failure } else { failure.stored_before(self.events) }
     }
 }
 
@@ -76,15 +76,16 @@ pub(super) async fn committed(
 
 /// Returns the failure that tells a client whether it may send the events again.
 fn explain_failed_commit(error: CommitError, is_replicated: bool, is_idempotent: bool) -> ApiError {
-    // Only a loss is final. After the stream has closed, the next leader may still commit the events.
-    let is_final = error == CommitError::Lost;
+    // After any other error, such as a closed stream, the events may still be committed.
+    let is_certainly_lost = error == CommitError::Lost;
     let failure = if is_replicated && error == CommitError::Timeout {
         ApiError::later("replication timed out; the event may still be committed")
             .help("send it again with the same Idempotency-Key")
     } else {
         ApiError::from(error)
     };
-    if is_final || is_idempotent {
+    let is_retry_safe = is_certainly_lost || is_idempotent;
+    if is_retry_safe {
         return failure;
     }
     // A retry could store the events twice. Clients don't retry an unknown outcome.

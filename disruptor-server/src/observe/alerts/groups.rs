@@ -57,6 +57,7 @@ pub(super) fn judge(
             format!("The group {name} has to deliver many events again"),
             "Check the workers' logs. If the workers are slow, raise `ack_wait`, or pull smaller batches.",
         ),
+        // Otherwise the group makes no progress. `pending` counts the events that workers hold.
         _ if *pending == 0 && group.blocked => found(
             AlertKind::NoProgress,
             format!("The group {name} is blocked by events that wait for a retry, and is {behind} behind"),

@@ -116,26 +116,27 @@ impl Admission<'_> {
     fn check(&mut self, new: &NewType<'_>, types: &mut [Written]) {
         let confirmed: BTreeSet<_> = types.iter().flat_map(|old| old.accepted.clone()).collect();
         // If the new type isn't in the history yet, its predecessor is the last type there.
-        let previous = if new.is_among(types) { None } else { types.len().checked_sub(1) };
+        let predecessor_index = if new.is_among(types) { None } else { types.len().checked_sub(1) };
         for (index, old) in self.types_to_compare(new, types).iter_mut().enumerate() {
-            let breaks = new.breaks(&old.stored, previous == Some(index));
+            let is_previous = predecessor_index == Some(index);
+            let breaks = new.breaks(&old.stored, is_previous);
             self.judge(breaks, old, &confirmed);
         }
     }
 
-    /// Returns the old `types` that the new type must be able to read. These are all of them, unless the
-    /// build goes back to an old type, and the sequencer can guard against the data of the later ones.
+    /// Returns the old `types` that the new type must be able to read. Usually these are all of them. A
+    /// rollback to an old type may need only the types before that one.
     fn types_to_compare<'t>(&self, new: &NewType<'_>, types: &'t mut [Written]) -> &'t mut [Written] {
-        // The sequencer stops at a value that the build can't read, instead of misreading it. It can't do
-        // that for a raw input, which a stage parses.
+        // A rollback can leave the later types to the sequencer, which stops at a value that the build can't
+        // read. But the sequencer can't check a raw input, which a stage parses.
         let relies_on_sequencer = self.rollback == Rollback::JudgedByData && !new.is_raw();
         if !relies_on_sequencer {
             return types;
         }
-        // That suffices only if no change to the old type was confirmed, because the later types then just
-        // allow more values.
-        let returns_to = types.iter().position(|old| old.stored == new.written && old.accepted.is_empty());
-        let end = returns_to.unwrap_or(types.len());
+        // After a confirmed change, a later value could be misread without an error. Without one, the later
+        // types just allow more values.
+        let is_safe_rollback = |old: &Written| old.stored == new.written && old.accepted.is_empty();
+        let end = types.iter().position(is_safe_rollback).unwrap_or(types.len());
         &mut types[..end]
     }
 
@@ -178,7 +179,7 @@ struct Refused {
 fn confirmation(path: &str, reason: &str, confirmed: &BTreeSet<(String, String)>) -> String {
     let at_path = confirmed.iter().filter(|(confirmed_path, _)| confirmed_path == path);
     let other_changes = at_path.filter(|(_, confirmed_reason)| confirmed_reason != reason).count();
-    // The number keeps a confirmation that was left in the code from accepting another change.
+    // Without the number, an old `accept_type_change` in the user's code would accept a new change too.
     let number = other_changes + 1;
     if number == 1 { path.to_owned() } else { format!("{path}#{number}") }
 }
