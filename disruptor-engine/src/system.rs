@@ -130,6 +130,7 @@ pub fn explain(error: &dyn Display) -> String {
 /// machine's.
 fn thread_limit() -> Option<usize> {
     let cgroups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    // With cgroup v2, the process's line is `0::PATH`.
     let own_cgroup = cgroups.lines().find_map(|line| line.strip_prefix("0::")).unwrap_or("/");
     let cgroup_limits = std::path::Path::new(own_cgroup)
         .ancestors()

@@ -54,8 +54,8 @@ impl foca::Identity for Identity {
         self.key
     }
 
-    /// Whether this identity replaces `other`, which has the same name. What the library calls an address is
-    /// the key of a node's name.
+    /// Whether this identity replaces `other`, which has the same name. The later generation wins, and the
+    /// random session breaks a tie. The library's "address" is a hash of the name.
     fn win_addr_conflict(&self, other: &Self) -> bool {
         (self.generation, self.session) > (other.generation, other.session)
     }

@@ -235,6 +235,7 @@ impl<M: MessageType> Engine<M> {
             for worker in self.agents.iter().filter(|worker| worker.agent == agent) {
                 worker.resume(next);
             }
+            // No control message is published, so the receipt is that of the last message.
             return Ok(Receipt::in_memory(next - 1));
         }
         // Downstream agents would receive the messages that a drained agent hasn't handled.
@@ -309,7 +310,8 @@ impl<M: MessageType> fmt::Debug for Engine<M> {
 /// Tells the agents to stop, but doesn't wait for them, because an agent may be stuck.
 impl<M: MessageType> Drop for Engine<M> {
     fn drop(&mut self) {
-        // An agent that is still busy after `stop` must not write once the engine is gone.
+        // An agent that was told to stop, but is still busy, must not write once the engine is gone. Revoking
+        // the fence makes its writes fail.
         let has_outlived_stop =
             |agent: &Arc<Shared>| agent.stops() && agent.progress.state() != AgentState::Stopped;
         if let Backend::Durable(stream, _) = &self.backend

@@ -20,8 +20,9 @@ impl Consumer {
         let is_cached =
             self.core.window.find(self.batch.first()).is_some_and(|it| Arc::ptr_eq(&it, &self.batch));
         let batch = if is_cached { 0 } else { self.batch.held_bytes() };
-        let hits = self.key.as_ref().map_or(0, |key| key.held_bytes());
-        batch + hits + self.follow.as_ref().map_or(0, Follow::held_bytes)
+        let key_filter = self.key.as_ref().map_or(0, |key| key.held_bytes());
+        let journal_reader = self.follow.as_ref().map_or(0, Follow::held_bytes);
+        batch + key_filter + journal_reader
     }
 
     /// Frees this consumer's buffers, including the [current](Self::current) event. The consumer reads the

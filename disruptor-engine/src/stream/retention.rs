@@ -159,8 +159,8 @@ impl StreamCore {
     pub(crate) fn update_retention(&self) {
         let State { leads, proposed, decided, .. } = self.shared_retention();
         let released = decided.max(self.released_to_standby());
-        // A standby's copies of the positions can lag, so `released` overrides them. The leader's own
-        // positions always count.
+        // A standby's copies of the positions can lag, so they must not keep events that the leader has
+        // released. On the leader, no position is overridden.
         let overridden_below = if leads { 0 } else { released };
         let tail = self.tail();
         tail.keep_from(self.first_to_keep(overridden_below));
@@ -171,15 +171,16 @@ impl StreamCore {
         self.update_alarm();
     }
 
-    /// A standby with a full disk can be told directly which events its leader has removed. Returns the end
-    /// of those events, or 0 if this stream isn't a standby.
+    /// Returns the end of the events that the leader has removed, as told by `release_before`. That is how a
+    /// standby with a full disk learns of them. Returns 0 if this stream isn't a standby.
     fn released_to_standby(&self) -> Sequence {
+        let told_at_opening = self.options.released;
         let told_while_open = self.unwritten.as_ref().map_or(0, Unwritten::released);
-        if self.is_standby() { self.options.released.max(told_while_open) } else { 0 }
+        if self.is_standby() { told_at_opening.max(told_while_open) } else { 0 }
     }
 
     /// Returns the first event that a hold, a consumer or a timer still needs. A consumer that can skip
-    /// events needs none below `overridden_below`.
+    /// events, such as a group, counts as if it had reached at least `overridden_below`.
     fn first_to_keep(&self, overridden_below: Sequence) -> Sequence {
         let for_holds = self.first_held().unwrap_or(Sequence::MAX);
         let for_consumers = self.consumers.needed(overridden_below).unwrap_or(Sequence::MAX);
@@ -189,7 +190,7 @@ impl StreamCore {
 
     /// Hides the events below the leader's proposal from a standby's readers.
     fn hide_on_standby(&self, proposed: Sequence) {
-        // A standby that runs a service may need earlier events for it.
+        // A consumer that can't skip events, such as a service, may still need some below the proposal.
         let needed = self.consumers.needed(proposed).unwrap_or(Sequence::MAX);
         let mut state = lock(&self.retention.state);
         let is_still_current = !state.leads && state.proposed == proposed;
@@ -207,6 +208,7 @@ impl StreamCore {
     /// Returns the first event that shared retention still lets readers see. The journal may have earlier
     /// events, but the leader has let them expire. Returns 0 if retention isn't shared.
     pub(crate) fn first_visible(&self) -> Sequence {
+        // A standby that lags may not have committed the leader's first event yet.
         self.shared_retention().first.min(self.signal.committed())
     }
 
@@ -216,7 +218,7 @@ impl StreamCore {
         if !self.options.shares_retention {
             return;
         }
-        // Without the note, more is kept until the next decision.
+        // A missing or unreadable note counts as 0, so more events are kept until the next decision.
         let note = self.consumers.get(RETENTION_NOTE).and_then(|note| note.load_snapshot().ok()?);
         let proposed = note.and_then(|(_, bytes)| bytes.try_into().ok()).map_or(0, Sequence::from_le_bytes);
         let mut state = lock(&self.retention.state);
@@ -240,19 +242,20 @@ impl StreamCore {
     fn change_retention_role(&self, leads: bool) {
         let mut state = lock(&self.retention.state);
         state.leads = leads;
-        // The new round drops a proposal that was begun before. What a standby has found expirable may be
-        // needed by a consumer that has arrived since.
+        // The new round drops a proposal that was begun in the old role. A consumer that needs its events may
+        // have arrived since.
         state.round += 1;
         if leads {
             state.first = state.proposed;
-            // A new leader replicates all its notes again, which decides an open proposal.
+            // A new leader replicates all its notes again. Announcing a save gives the count of saves at
+            // which `confirm_retention` decides the open proposal.
             let has_open_proposal = state.proposed > state.decided;
             state.saves_needed = if has_open_proposal { self.notes.announce() } else { 0 };
         }
     }
 
-    /// On the leader, proposes its oldest event as the first to keep. Under an earlier release, its retention
-    /// may have removed more than the other replicas'.
+    /// On the leader, proposes its oldest event as the first to keep, so that all replicas begin there. An
+    /// earlier release of this program may have removed more events here than on the other replicas.
     fn propose_oldest_event(&self) {
         // If the stream keeps all events, missing old events are a loss, which must not spread to the other
         // replicas.
@@ -299,8 +302,8 @@ impl StreamCore {
         Some(std::mem::replace(&mut state.first, first))
     }
 
-    /// Takes the news that this many saves of notes are replicated. If the leader's last proposal is among
-    /// them, that proposal is now decided, and the journal may remove the earlier events.
+    /// Decides the leader's last proposal once its note is replicated, so that the journal may remove the
+    /// earlier events. `replicated_saves` counts the saves of all notes that are replicated so far.
     pub(crate) fn confirm_retention(&self, replicated_saves: u64) {
         let mut state = lock(&self.retention.state);
         let has_open_proposal = state.leads && state.proposed > state.decided;

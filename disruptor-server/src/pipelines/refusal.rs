@@ -64,8 +64,8 @@ pub(super) fn lacks_room(problems: &[Problem]) -> bool {
     matches!(problems, [only] if only.cause == ProblemCause::NoRoom)
 }
 
-/// Whether an I/O error, a full disk or a limit of the OS is among the problems. These need no repair of the
-/// pipeline's files.
+/// Whether one of the problems may go away without a repair of the pipeline's files: an I/O error, a full
+/// disk or a limit of the OS.
 pub(super) fn may_pass(problems: &[Problem]) -> bool {
     use ProblemCause::{DiskError, NoRoom, Unreadable};
     problems.iter().any(|problem| matches!(problem.cause, DiskError | NoRoom | Unreadable))

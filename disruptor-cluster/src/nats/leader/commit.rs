@@ -33,7 +33,9 @@ impl Leading<'_> {
 
     /// Handles a standby's ack. Returns false if the ack reveals a later term.
     pub(super) fn handle_ack(&mut self, ack: Ack) -> bool {
-        let reveals_later_term = ack.term != self.term.id && ack.ballot >= self.term.ballot;
+        // Ballots order the terms. Another term with the same ballot counts as later too.
+        let is_of_other_term = ack.term != self.term.id;
+        let reveals_later_term = is_of_other_term && ack.ballot >= self.term.ballot;
         self.remember_divergence(&ack);
         self.voters.handle_ack(ack, self.checkpoint.next, self.checkpoint.log, Instant::now());
         !reveals_later_term
@@ -83,6 +85,7 @@ impl Leading<'_> {
     /// Stores that this term is accepted, and announces that to the standbys.
     async fn establish_term(&mut self) -> Result<(), Error> {
         tracing::debug!(pipeline = self.node.name, epoch = self.term.ballot.epoch, "the term is established");
+        // A ranked checkpoint is what marks the term as established.
         self.checkpoint.set_ranked();
         self.store().await?;
         self.beat().await;
@@ -114,7 +117,11 @@ impl Leading<'_> {
     fn commit_events(&mut self) -> Result<(), Error> {
         let logged_end = self.checkpoint.next;
         let committed_end = if self.node.is_quorum() {
-            let Some(synced_end) = self.voters.synced(&self.term.voters, logged_end) else { return Ok(()) };
+            let Some(synced_end) = self.voters.synced(&self.term.voters, logged_end) else {
+                // No majority has caught up with this term yet.
+                return Ok(());
+            };
+            // A commit is never taken back, even if the voters report less.
             synced_end.max(self.stream.committed())
         } else {
             logged_end
@@ -139,6 +146,7 @@ impl Leading<'_> {
 
     /// Whether a majority of the voters has this record, which has reached the log.
     fn majority_has_record(&self, record: u64) -> bool {
+        // The leader has the record, but its own vote may have to wait until it has stored the checkpoint.
         let own_record = if self.counts_only_once_stored() { self.stored_log } else { record };
         self.voters.has_record(&self.term.voters, own_record, record)
     }
@@ -221,11 +229,11 @@ impl Leading<'_> {
     /// until there is room. Otherwise, replicas with full disks would keep handing over to each other.
     fn withdraw_as_candidate(&mut self) {
         self.node.set_unfit();
-        // A journal that takes no events may have a full disk, so mark the node as short of space.
+        // If the journal takes no events, assume a full disk. A node that uses its reserve isn't ready.
         if self.stream.unavailable().is_some() {
             self.node.room.uses_reserve = true;
         }
-        // This removes the mark again if the disk has room.
+        // This clears `uses_reserve` again if the disk turns out to have room.
         self.node.check_room();
     }
 
@@ -241,13 +249,14 @@ impl Leading<'_> {
         has_waited.then_some(reason)
     }
 
-    /// Does the periodic work on the voters: it makes groups save their whole state while a replica runs an
-    /// earlier version, plans the next change of the voters, and samples the log's end for later plans.
+    /// Does the periodic work on the voters, which includes planning their next change.
     pub(super) fn check_voters(&mut self) {
         let now = Instant::now();
+        // While a replica runs an earlier version, groups save their whole state instead of the changes.
         let has_earlier_version = self.voters.has_earlier_version(&self.term.voters, self.node.lease(), now);
         self.notes.save_whole_groups(has_earlier_version);
         self.plan_voter_change(now);
+        // Sample the log's end. Later plans count a replica that has reached the sample as caught up.
         if now - self.recent.at >= self.node.lease() / 5 {
             self.recent = Sample { at: now, next: self.checkpoint.next };
         }
@@ -260,7 +269,9 @@ impl Leading<'_> {
         if self.awaits_last_voter_change() || is_stepping_down || self.is_lost {
             return;
         }
-        let due_change = self.voters.change(&self.term.voters, self.recent.next, self.node.lease(), now);
+        // A new voter must have reached a recent end of the log.
+        let recent_end = self.recent.next;
+        let due_change = self.voters.change(&self.term.voters, recent_end, self.node.lease(), now);
         self.next_voters = due_change.filter(|voters| self.may_change_voters_to(voters));
     }
 
@@ -275,17 +286,16 @@ impl Leading<'_> {
 
     /// Whether the next voter change must wait until a majority has stored the last one.
     fn awaits_last_voter_change(&self) -> bool {
-        // With two voters, don't wait for a majority. That would need the ack of the other voter, which could
-        // then never be removed after it fails.
-        self.voters_record.is_some() && self.term.voters.len() != 2
+        let is_last_change_unstored = self.voters_record.is_some();
+        // Two voters don't wait. Their majority includes both, so a failed voter could never be removed.
+        is_last_change_unstored && self.term.voters.len() != 2
     }
 
     /// Whether the leader may change to these voters. Normally, a majority must have accepted its term first.
     fn may_change_voters_to(&self, voters: &Roster) -> bool {
         let is_established = self.checkpoint.is_ranked();
-        // Of two voters, the other one may fail between the election's poll and accepting the term. This node
-        // could have won the election alone, so it may also remove that voter and continue alone. That isn't
-        // allowed in a term that restarts the log.
+        // With two voters, the other one may fail before it accepts the term. This node may then remove it,
+        // since it could have won the election alone. A term that rebuilds the log gets no such exception.
         let may_continue_alone = voters.len() == 1 && !self.term.is_rebuild;
         is_established || may_continue_alone
     }

@@ -603,14 +603,16 @@ impl<'a> Leading<'a> {
     /// Whether the batch, which is encoded in `message_bytes`, must be sent in chunks.
     fn must_split_batch(&self, message_bytes: usize, record_size: usize) -> bool {
         let has_several_events = self.batch.ends().len() > 1;
+        // A batch that is too large may still fit once it is compressed.
         let exceeds_record_size = self.batch.size() > record_size && message_bytes > record_size;
-        // This happens only with a conditional append, which is always read whole.
+        // Several events exceed the size only in a conditional append, which is always read whole.
         if has_several_events && exceeds_record_size {
             return true;
         }
         // A single event is split only if it doesn't fit into a NATS message. That happens if NATS has
         // lowered its limit since the event was accepted.
-        message_bytes + OVERHEAD_BYTES / 2 > self.max_message_bytes()
+        let room_for_nats_headers = OVERHEAD_BYTES / 2;
+        message_bytes + room_for_nats_headers > self.max_message_bytes()
     }
 
     /// Sends the next queued record of a batch of events that was too large for one record.
@@ -737,12 +739,13 @@ impl<'a> Leading<'a> {
         self.backlog.gather(self.source, size, self.node.cluster.settings().keep)
     }
 
-    /// Whether the consumers' progress may be added to the backlog now. It may once the backlog is empty,
-    /// unless the closed stream was read to its end.
+    /// Whether the consumers' progress may be added to the backlog now.
     fn may_gather(&self) -> bool {
+        // The progress is gathered for the last time when the closed stream has been read to its end.
+        let is_stream_exhausted = self.has_all;
         // Until the backlog is empty, the source keeps just the latest state and position of each consumer,
         // which bounds memory use.
-        self.backlog.is_empty() && !self.has_all
+        self.backlog.is_empty() && !is_stream_exhausted
     }
 
     /// Does the leader's periodic work, which includes its heartbeat.
@@ -802,8 +805,9 @@ impl<'a> Leading<'a> {
     fn begin_storing(&mut self) {
         if self.storing.is_none() {
             self.stored_at = Instant::now();
-            // The checkpoint doesn't cover the records in flight.
-            self.unstored_bytes = self.bytes as u64;
+            // The checkpoint doesn't cover the records in flight, so they still count as unstored.
+            let bytes_in_flight = self.bytes as u64;
+            self.unstored_bytes = bytes_in_flight;
             let checkpoint = self.checkpoint.clone();
             let directory = self.node.directory().to_owned();
             self.storing = Some(tokio::task::spawn_blocking(move || {

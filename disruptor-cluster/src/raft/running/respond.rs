@@ -40,6 +40,7 @@ pub(super) async fn respond(node: Arc<Node>, Incoming { caller, link, number, re
                 let job = move || link.send(number, &Reply::Relayed(relay(&request).into()));
                 return world.run(Box::new(job));
             }
+            // This tells the caller that the node serves no relayed requests.
             None => Reply::Done,
         },
         Request::Salvage(key, history, wanted) => match node.site(&key) {
@@ -51,6 +52,7 @@ pub(super) async fn respond(node: Arc<Node>, Incoming { caller, link, number, re
             node.returns.expect(key, caller.disk, term);
             Reply::Done
         }
+        // `Done` means yes. `leaves` counts this node's attempts to leave that weren't refused.
         Request::IsLeaving if *lock(&node.leaves) > 0 => Reply::Done,
         Request::IsLeaving => refusal("it stays"),
         Request::Groups => Reply::Groups(node.undeleted_groups().await),
@@ -139,7 +141,8 @@ impl Replica {
         Ok(())
     }
 
-    /// Refuses a message of Raft that is for another id, or that arrives while this disk may be a copy.
+    /// Refuses a message of Raft that is for another id. While this disk may be a copy, it refuses all of
+    /// Raft's messages, because a copy may lack votes or entries.
     fn require_own_id(&self, to: ReplicaId) -> Result<(), Reply> {
         if to != self.id {
             return Err(refusal("that replica no longer exists"));
@@ -205,14 +208,13 @@ impl Replica {
 
     /// Converts a candidate's request for a vote into openraft's type. `is_transfer` says that a leader is
     /// handing over to the candidate.
-    fn vote_request(&self, vote: Ballot, last: Option<Id>, is_transfer: bool) -> VoteRequest<Types> {
-        // This replica refuses its vote during its leader's lease, unless the request ends that lease.
+    fn vote_request(&self, candidate: Ballot, last: Option<Id>, is_transfer: bool) -> VoteRequest<Types> {
         let own = self.vote();
-        // The message doesn't name the leader that hands over, but its successor is a candidate in the next
-        // term. So only the lease of an earlier term may end, and never that of a newer leader.
-        let ends_lease = is_transfer && own.term < vote.term;
+        // A replica refuses its vote during its leader's lease, so a handover must end that lease. The leader
+        // that hands over has an earlier term than the candidate. A newer leader keeps its lease.
+        let ends_lease = is_transfer && own.term < candidate.term;
         VoteRequest {
-            vote: vote.into(),
+            vote: candidate.into(),
             last_log_id: last.map(Into::into),
             leadership_transfer_from: if ends_lease { Some(own.into()) } else { None },
         }
@@ -258,7 +260,8 @@ impl Replica {
         }
         Ok(match message {
             Protocol::Append { vote, previous, entries, committed, checked } => {
-                // `checked` covers only committed events, so it is valid even if the sender no longer leads.
+                // `checked` is the range of calls whose outputs the leader's service has checked. They are
+                // committed, so the range is valid even if the sender no longer leads.
                 self.machine.stream.set_checked(checked);
                 let prev_log_id = previous.map(Into::into);
                 let leader_commit = committed.map(Into::into);

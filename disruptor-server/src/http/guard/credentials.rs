@@ -124,6 +124,7 @@ fn identify_user(policy: &Policy, ticket: &str, service: Option<&str>) -> Result
     };
     let help = "get a new ticket from your backend";
     if policy.grants.is_empty() {
+        // On a server without tokens, everyone has the open grant, so that grant is the ticket's issuer.
         return verify(policy, ticket, &[Arc::new(Grant::open())], service, help);
     }
     verify(policy, ticket, &policy.grants, service, help)

@@ -183,6 +183,7 @@ fn may_have_effect(operation: &Operation, name: &HeaderName, headers: &HeaderMap
         return publishes && is_used_attribute(name, headers);
     }
     if name == DRY_RUN {
+        // A dry run only asks whether the idempotency key would be accepted.
         return publishes && headers.contains_key(IDEMPOTENCY_KEY);
     }
     if name == IDEMPOTENCY_KEY || name == IDEMPOTENCY_PART || name == LAST_EVENT_ID {

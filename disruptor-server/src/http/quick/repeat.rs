@@ -130,8 +130,9 @@ fn is_small(body: &[u8], policy: &Policy) -> bool {
 
 /// Whether a body begins like JSON in UTF-8, which reaches the service unchanged whatever its media type is.
 fn needs_no_conversion(body: &[u8]) -> bool {
-    matches!(body.first(), Some(b'{' | b'[' | b'"' | b'-' | b'0'..=b'9'))
-        && body.iter().take(4).all(|byte| byte.is_ascii_graphic() || byte.is_ascii_whitespace())
+    let begins_like_json = matches!(body.first(), Some(b'{' | b'[' | b'"' | b'-' | b'0'..=b'9'));
+    // Another encoding shows in the first bytes. UTF-16, for example, has a zero byte there.
+    begins_like_json && body.iter().take(4).all(|byte| byte.is_ascii_graphic() || byte.is_ascii_whitespace())
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -62,9 +62,11 @@ impl Lost<'_> {
     fn may_be_rotated_copy(&self, entry: &Entry, input_start: Time) -> bool {
         let created = entry.id.created.unwrap_or(entry.version.modified);
         let last_write = self.known.version.modified;
+        // Rotation makes its copy after the file's last write.
         let is_new_enough = created >= last_write && created > input_start;
         let is_own_name = |name: &str| name == without_suffix(&self.known.origin);
-        is_new_enough && naming(&entry.name, &is_own_name).is_some()
+        let has_rotated_name = || naming(&entry.name, &is_own_name).is_some();
+        is_new_enough && has_rotated_name()
     }
 }
 
@@ -106,7 +108,8 @@ impl Scanner {
         let mut known = before.clone();
         let Some(scan) = self.include_new_archives(scan, &mut known, held, rules)? else { return Ok(None) };
         let Some(mut scan) = self.include_moved_files(scan, &known, held, rules)? else { return Ok(None) };
-        // What the search for archives has learned about directories must be stored too.
+        // The search for archives has noted in `known` which directories are archives, and which belong to
+        // other programs. That must be stored too.
         scan.matches.has_changed |= known.foreign != before.foreign || known.archives != before.archives;
         scan.known.foreign = known.foreign;
         Ok(Some(scan))
@@ -200,6 +203,7 @@ impl Scanner {
     fn report_read_errors(&self, scan: &mut Scan, rules: &Rules<'_>) {
         for (index, error) in scan.matches.errors.drain(..) {
             let entry = &scan.entries[index];
+            // An input that waits for more data scans again, so it can put the report off.
             if rules.waits && self.may_be_unfinished_archive(entry) {
                 continue;
             }
@@ -261,6 +265,7 @@ impl Scanner {
             let is_recent = entry.version.modified > input_start;
             let found_count = mark_found(&mut lost_files, &entry, &archive.directory, input_start);
             if (is_obvious && is_recent) || found_count > 0 {
+                // Unknown files from before the input's start count as too old.
                 archive.since = archive.since.max(input_start);
                 add_archive(&mut known.archives, archive);
             }
@@ -293,13 +298,14 @@ fn was_truncated(known: &mut AllKnown, entries: &[Entry], matches: &Matches, rel
     let versions_now: HashMap<_, _> = relisted.iter().map(|entry| (entry.id, entry.version)).collect();
     let was_written = |entry: &Entry| versions_now.get(&entry.id).is_some_and(|now| *now != entry.version);
 
-    // Check each fingerprint that the matching has taken or relied on. It comes with its entry's index.
-    let taken = matches.numbers.iter().enumerate().filter_map(|(index, &number)| {
+    // Both lists have pairs of an index into `entries` and a fingerprint. The first has the fingerprints of
+    // the matched files, and the second those on which the matching has relied.
+    let of_matched_files = matches.numbers.iter().enumerate().filter_map(|(index, &number)| {
         let file = known.get(number?)?;
         Some((index, file.fingerprint?))
     });
     let relied_on = matches.evidence.iter().copied();
-    for (index, fingerprint) in taken.chain(relied_on) {
+    for (index, fingerprint) in of_matched_files.chain(relied_on) {
         let entry = &entries[index];
         if !was_written(entry) {
             continue;
@@ -361,7 +367,7 @@ impl Scan {
         }
         let ids: Vec<_> = missing.iter().map(|known| known.id).collect();
         let mut moved = selector.find_moved(&ids);
-        // Omit a file with the name of a missing one that was read to its end, and one that this scan has.
+        // A file isn't needed if nothing is left to read under its name, or if this scan has it already.
         let is_finished = |entry: &Entry| missing.iter().any(|it| it.name == entry.name && it.is_read());
         let is_in_scan = |entry: &Entry| self.entries.iter().any(|it| it.id == entry.id);
         moved.retain(|entry| !is_finished(entry) && !is_in_scan(entry));
@@ -406,6 +412,7 @@ impl<'a> Rank<'a> {
     fn of(entry: &'a Entry) -> Self {
         let numbered = |text: &'a str| NumberedName { length: text.len(), text };
         Self {
+            // A file that matches the input's path comes after the rotated ones.
             is_named: entry.is_named(),
             modified: entry.version.modified,
             original: numbered(without_suffix(&entry.name)),

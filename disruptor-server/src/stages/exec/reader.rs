@@ -42,7 +42,9 @@ impl Reader {
 
     /// Whether the thread is blocked in a read of its standard input right now.
     pub(super) fn is_reading(&self) -> bool {
-        let mut call = [0; 8];
-        self.0.read_at(&mut call, 0).is_ok() && READS.iter().any(|read| call.starts_with(read))
+        // The thread's `syscall` file begins with the number of its system call and the first argument.
+        let Self(syscall_file) = self;
+        let mut head = [0; 8];
+        syscall_file.read_at(&mut head, 0).is_ok() && READS.iter().any(|read| head.starts_with(read))
     }
 }

@@ -85,7 +85,8 @@ impl Concurrent {
         }
         // Reading ahead must leave memory for this stage's threads, and for other stages.
         let account = &self.link.account;
-        let is_window_full = self.bytes >= MAX_WINDOW_BYTES.min(account.share(Use::Stages) / 4);
+        let quarter_of_share = account.share(Use::Stages) / 4;
+        let is_window_full = self.bytes >= MAX_WINDOW_BYTES.min(quarter_of_share);
         if is_window_full || account.is_contended(Use::Stages) {
             return false;
         }
@@ -140,8 +141,8 @@ impl Concurrent {
         let deadline = Instant::now() + DRAIN_TIMEOUT;
         let mut reports = Vec::new();
         while let Some(left) = deadline.checked_duration_since(Instant::now()) {
-            // Still send the events that precede a finished one. Otherwise the position would stay behind
-            // finished events, and the stage would send those again.
+            // Keep sending the events before the last finished one. The position can't pass an unfinished
+            // event, so the finished events after it would be sent again when the stage resumes.
             self.dispatch(self.last_finished);
             if self.schedule.in_flight() == 0 {
                 break;
@@ -220,11 +221,13 @@ impl Handler for Concurrent {
         let mut reports = Vec::new();
         self.collect(Duration::ZERO, &mut reports);
         self.dispatch(Sequence::MAX);
-        if reservation_for(self.bytes) < self.memory.bytes() {
-            self.memory.resize(reservation_for(self.bytes));
+        let needed_bytes = reservation_for(self.bytes);
+        if needed_bytes < self.memory.bytes() {
+            self.memory.resize(needed_bytes);
         }
-        if self.requests.is_empty() && !reports.is_empty() {
-            // The last unfinished event has just finished, so free the schedule's memory.
+        let has_just_finished_all = self.requests.is_empty() && !reports.is_empty();
+        if has_just_finished_all {
+            // This frees the schedule's memory.
             self.schedule.clear();
         }
         reports

@@ -84,8 +84,8 @@ impl Refusal {
     /// the stage waits and retries.
     fn to_failure(&self) -> Failure {
         let reason = format!("JetStream rejected the message: {}", self.description);
-        // The reply's status can't tell: a full account and a stream that takes no more writes have the
-        // status 400 too.
+        // The reply's status 400 would be too vague, because a full account or a stream that takes no more
+        // writes has it too. So use the error code, or the text if an early JetStream sends no code.
         let is_too_large = match self.err_code {
             Some(code) => TOO_LARGE.contains(&code),
             None => self.description.contains("size exceeds"),
@@ -335,7 +335,8 @@ impl Handler for Nats {
     }
 
     fn take(&mut self, event: &Event<'_>) -> Result<Taken, Failure> {
-        if self.stored.contains(&event.sequence) {
+        let is_stored_by_earlier_attempt = self.stored.contains(&event.sequence);
+        if is_stored_by_earlier_attempt {
             return Ok(Taken::Passed);
         }
         let mut headers = format!("NATS/1.0\r\nDisruptor-Sequence: {}\r\n", event.sequence);

@@ -48,9 +48,11 @@ struct Contact {
 }
 
 impl Contact {
+    /// Records what the leader has reported. Without a leader, its last known end stays.
     fn update(&mut self, leader: &Following) {
         self.leader_end = leader.end().or(self.leader_end);
-        if leader.view().is_none_or(|view| view.is_reached) {
+        let leader_fails_to_connect = leader.view().is_some_and(|view| !view.is_reached);
+        if !leader_fails_to_connect {
             self.reached_at = Instant::now();
         }
     }
