@@ -35,7 +35,10 @@ impl Turns {
     /// Acquires the right to publish until the result is dropped. Returns `None` if another publisher holds
     /// that right.
     pub(crate) fn take(&self) -> Option<Turn> {
-        let Some(is_taken) = &self.is_taken else { return Some(Turn(None)) };
+        let Some(is_taken) = &self.is_taken else {
+            // This pipeline allows any number of publishers, so the turn has nothing to release.
+            return Some(Turn(None));
+        };
         // Acquire: pairs with the Release in `Turn::drop`, so that the events of the last publisher come
         // first.
         let was_taken = is_taken.swap(true, Ordering::Acquire);

@@ -182,7 +182,8 @@ impl Server {
     fn run_until_signal(self, hang_ups: HangUps, started: impl FnOnce(&Self)) -> Result<(), Error> {
         let limit = self.running().builder.stop_within;
         let signals = Signals::listen(limit, hang_ups).map_err(Error::Start)?;
-        // Listening for signals needs file descriptors, so it must not compete with the first clients.
+        // Announce the start only now. Otherwise the first clients could use up the file descriptors that
+        // `Signals::listen` needs.
         started(&self);
         notify(NotifyState::Ready);
         while signals.wait() == Request::Reload {

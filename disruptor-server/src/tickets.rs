@@ -96,9 +96,10 @@ fn token_id(grant: &Grant) -> String {
     digest(grant.sha256.as_bytes())[..TOKEN_ID_BYTES].to_owned()
 }
 
-/// Returns the text that a ticket's signature covers. No two tickets have the same text: only the text of a
-/// user's ticket begins with a letter, and `user` is base64, which has no dot.
+/// Returns the text that a ticket's signature covers. `user` is in base64.
 fn signed_text(expiry: u64, grant: &Grant, pipeline: &str, user: Option<&str>) -> String {
+    // Different tickets must have different texts. The prefix `user.` can't be mistaken for an expiry, and
+    // base64 has no dot, so the user's end is clear.
     let user = user.map_or_else(String::new, |user| format!("user.{user}."));
     format!("{user}{expiry}.{}.{pipeline}", grant.sha256)
 }
@@ -125,7 +126,8 @@ impl TicketKeys {
     pub(crate) fn new(configured: Option<&Secret>, cluster: Option<&[Secret]>, data: &Path) -> Self {
         let keys = match (configured, cluster) {
             (Some(secret), _) => vec![key(secret.reveal())],
-            // A cluster without secrets runs on one machine. Its servers share only the hashes of the tokens.
+            // A cluster without secrets runs on one machine. Its servers need the same key, so they use a
+            // fixed one. Only the token's hash then protects a ticket.
             (None, Some([])) => vec![key("")],
             (None, Some(secrets)) => secrets.iter().map(|it| key(it.reveal())).collect(),
             // A single server reads or generates its secret when it first needs a key.

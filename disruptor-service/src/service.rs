@@ -296,8 +296,9 @@ impl<D: Declaration> Service<D> {
     fn decide(&self, failed: &Status, decision: impl FnOnce(&mut Commands)) -> Result<(), Error> {
         self.recover_after(failed, decision)?;
         // A new recovery doesn't prove that the decision was replicated: one also starts when a replaced
-        // leader is attached again.
-        let is_replicated = lock(&self.0.shared.current).decided_recovery >= failed.recoveries;
+        // leader is attached again. `decided_recovery` numbers the last recovery with a replicated decision.
+        let failed_recovery = failed.recoveries;
+        let is_replicated = lock(&self.0.shared.current).decided_recovery >= failed_recovery;
         if !is_replicated {
             let reason = "the service has restarted before the decision was replicated: check the \
                           leader's status, and repeat the command if the service still fails";
@@ -340,6 +341,8 @@ impl<D: Declaration> Service<D> {
         shared.update(|current| current.status.snapshot_problem = None);
         shared.signals.with_isolation(|it| it.allow_snapshots());
         shared.command(|commands| commands.snapshot = true);
+        // The request adds an entry to the log at `before.committed` or later. So the new snapshot includes
+        // that sequence.
         self.wait_for_snapshot(before.committed)
     }
 
@@ -351,7 +354,8 @@ impl<D: Declaration> Service<D> {
             let replayed_before = self.replayed_entries();
             let result = self.wait_for(outcome);
             // A timeout is the only error that the status doesn't show.
-            let has_timed_out = result.is_err() && !matches!(outcome(&self.status()), Some(Err(_)));
+            let status_shows_error = || matches!(outcome(&self.status()), Some(Err(_)));
+            let has_timed_out = result.is_err() && !status_shows_error();
             if has_timed_out && self.replayed_entries() > replayed_before {
                 continue;
             }
@@ -413,9 +417,10 @@ impl<D: Declaration> Service<D> {
             if status.version >= version {
                 return Some(Ok(sequence));
             }
-            // Once the service has recovered, a lower version means that another leader replaced the entry.
-            // At the start of a recovery, the status may still have the version of the previous run.
-            if matches!(status.phase, Phase::Standby | Phase::Live) {
+            // The version is still lower, so another leader has replaced the entry. That is certain only
+            // after a recovery, because at its start the status may have the previous run's version.
+            let has_recovered = matches!(status.phase, Phase::Standby | Phase::Live);
+            if has_recovered {
                 let reason = "the leader has changed before the upgrade was committed: repeat the command";
                 return Some(Err(Error::Rejected { reason: reason.to_owned() }));
             }
@@ -494,7 +499,7 @@ impl<D: Declaration> Service<D> {
     fn enter_recovery(&self, streams: &Streams) {
         let shared = &self.0.shared;
         shared.signals.is_unreachable.set(false);
-        // The log measures latencies only once someone has asked for them.
+        // This call only switches the measuring on: the log measures no latencies until it is first asked.
         drop(streams.log.latencies());
         shared.update(|current| {
             current.streams = Some(streams.clone());
@@ -569,6 +574,7 @@ impl<D: Declaration> Service<D> {
     #[must_use]
     pub fn receivers(&self) -> Vec<String> {
         let mut targets: Vec<_> = D::TARGETS.iter().map(|target| target.name.to_owned()).collect();
+        // An earlier build may have left a channel to a target that this build doesn't declare.
         targets.extend(self.status().channels.into_iter().map(|channel| channel.target));
         targets.sort();
         targets.dedup();

@@ -195,7 +195,8 @@ impl<M: MessageType> Task for Durable<M> {
         self.plan = None;
         self.pause = None;
         self.setup.output.restart(&self.stream, position)?;
-        let has_state = self.agent.insert(self.setup.factory.make()).save().is_some();
+        let new_agent = self.agent.insert(self.setup.factory.make());
+        let has_state = new_agent.save().is_some();
         self.setup.route.check(has_state).map_err(|error| Failure::Wait(error.to_string()))?;
         Ok(has_state)
     }
@@ -214,7 +215,8 @@ impl<M: MessageType> Task for Durable<M> {
         if self.setup.route.is_alone() {
             return Ok(());
         }
-        // Repeat the check of `start`, because an agent may report no state while it is empty.
+        // Workers with state must not share messages by load. `start` may have missed that, because an empty
+        // agent may report no state. The snapshot proves that it has one.
         let has_state = true;
         self.setup.route.check(has_state)
     }
@@ -237,6 +239,7 @@ impl<M: MessageType> Task for Durable<M> {
     #[inline]
     fn take(&mut self, event: Event<'_>, is_replay: bool) -> Result<Taken, Failure> {
         let sequence = event.sequence;
+        // `has_kind` comes first only because it is faster.
         if event.has_kind() && event.kind() == Some(control::KIND) {
             return Ok(if is_replay { Taken::Skipped } else { self.obey(&event) });
         }

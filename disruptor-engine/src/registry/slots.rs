@@ -49,8 +49,8 @@ impl Slots {
         };
         match decode(&bytes) {
             Some(save) => Ok(Some(save.contents.to_vec())),
-            // No save has completed. The first save goes to file 1, so file 0 is empty even if that save was
-            // torn.
+            // No save has completed, so `current` is file 0. A torn first save leaves that file empty,
+            // because it goes to file 1.
             None if self.writes == 0 && bytes.is_empty() => Ok(None),
             None => Err(Error::Damaged { path: current, reason: "its checksum is wrong" }),
         }
@@ -85,11 +85,12 @@ impl Slots {
 
 /// Returns the index of a file that has lost a save, which may have been the last one.
 pub(super) fn find_lost(files: [&[u8]; 2]) -> Option<usize> {
+    // An empty or damaged file has no counter.
     match files.map(decode_counter) {
         // Once there was a second save, both files must be intact.
         [Some(writes), None] if writes > 1 => Some(1),
         [None, Some(writes)] if writes > 1 => Some(0),
-        // The first save goes to file 1. So bytes in file 0 show that a save was complete, and now none is.
+        // File 0 is written only after a complete save to file 1. So if it has bytes, a save has been lost.
         [None, None] if !files[0].is_empty() => Some(0),
         _ => None,
     }

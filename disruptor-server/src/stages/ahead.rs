@@ -73,8 +73,8 @@ impl Ahead {
         }
     }
 
-    /// Empties the note once a restart can't send its batch again. `finished` is an event that lies before
-    /// the stage's stored position, so the batch must end at or before that event.
+    /// Empties the note if its batch ends at or before the event `finished`. The stage's stored position has
+    /// passed that event, so a restart can't send the batch again.
     pub(super) fn forget_up_to(&mut self, finished: Sequence) {
         if !self.note.delivered.is_empty() && self.note.last <= finished {
             self.save(Note::default());

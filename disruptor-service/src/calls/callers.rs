@@ -96,7 +96,10 @@ impl<R> Caller<R> {
     /// Fails the calls that have no reply.
     fn fail(self, error: &CallError) {
         match self.target {
-            Target::Singles(mut promise) => promise.fail(usize::MAX, error.clone()),
+            Target::Singles(mut promise) => {
+                let all_remaining = usize::MAX;
+                promise.fail(all_remaining, error.clone());
+            }
             Target::Batch { promise, .. } => promise.complete(Err(error.clone())),
             Target::Connection { mailbox, .. } => mailbox.close(),
         }
@@ -169,7 +172,9 @@ impl<R> Callers<R> {
         }
         let Some(last) = self.new.back() else { return false };
         let is_consecutive = last.end == sequence;
-        is_consecutive && last.end - last.next < MAX_BLOCK_CALLS && !last.receipt.is_of_other_journal(receipt)
+        let has_room = last.end - last.next < MAX_BLOCK_CALLS;
+        // A block has only one receipt to tell which of its calls are lost, so it can't span two journals.
+        is_consecutive && has_room && !last.receipt.is_of_other_journal(receipt)
     }
 
     /// Closes the block of answers that the latest single calls share, so that the next call begins a new

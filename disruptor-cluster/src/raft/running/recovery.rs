@@ -108,7 +108,8 @@ fn is_list_behind(lists: &[Standing], node: &str) -> bool {
     lists.iter().any(|it| it.member.name == node && it.committed < max_committed)
 }
 
-/// Makes the group's leader, if it has one, rank as if it had no log.
+/// Clears the last log entry in the standing of the group's leader, if there is a leader. `best_survivor`
+/// then ranks it like a replica without a log.
 fn disregard_leaders_log(all: &mut [Standing]) {
     if is_led(all) {
         for leader in all.iter_mut().filter(|it| it.is_leader) {
@@ -153,7 +154,9 @@ impl Node {
     /// Returns the standings of a group's open replicas, on the survivors and on this node. Replicas of
     /// another cluster are left out.
     async fn open_replicas(&self, key: &Key, survivors: &Survivors) -> io::Result<Vec<Standing>> {
-        let request = Request::Group(key.clone(), None, Call::Survey { is_first: false });
+        // Replicas of any history answer a survey, so the request names none.
+        let history = None;
+        let request = Request::Group(key.clone(), history, Call::Survey { is_first: false });
         let mut all = Vec::new();
         for (_, reply) in self.ask_all(survivors, &request).await? {
             if let Reply::Standing(standing) = reply {
@@ -178,6 +181,7 @@ impl Node {
         for name in lost {
             // An error only means that the node doesn't respond.
             let found = self.open_replicas(key, &Survivors::from([name.clone()])).await.unwrap_or_default();
+            // `found` may include this node's replica. A replica without a history hasn't joined the group.
             if found.iter().any(|it| it.member.name == *name && it.history.is_some()) {
                 return Err(io::Error::other(format!(
                     "`{name}` responds, and has a replica of {key}; don't count it as lost, or stop it"
@@ -210,9 +214,9 @@ impl Node {
         names
     }
 
-    /// Returns the nodes that are still absent [`SILENCE_TIME`] after this node's last loss of a connection,
-    /// or after its start. Waits for the rest of that time, unless all nodes are connected.
+    /// Waits for the absent nodes to connect, and returns those that haven't within [`SILENCE_TIME`].
     async fn find_lost(&self) -> Vec<String> {
+        // The time counts from when a connection last ended, or from this node's start if none has.
         let deadline = lock(&self.endpoint.peers.last_loss).unwrap_or(self.turns.started) + SILENCE_TIME;
         let mut silent = self.other_servers();
         loop {
@@ -246,7 +250,8 @@ impl Node {
         if lists.is_empty() || is_led(&lists) {
             return Ok(own_groups);
         }
-        // Otherwise each node adds its groups, unless its copy of the list is behind. The list itself stays.
+        // Otherwise each node adds its groups, unless its copy of the list is behind. Even then, the group
+        // that holds the list, `Key::REGISTRY`, survives.
         let is_own_list_behind = is_list_behind(&lists, &self.endpoint.settings.node);
         let mut groups = if is_own_list_behind { BTreeSet::from([Key::REGISTRY]) } else { own_groups };
         for (name, reply) in self.ask_all(survivors, &Request::Groups).await? {
@@ -290,9 +295,9 @@ impl Node {
         let accepted = self.ask_all(survivors, &Request::GiveUp(site.key.clone())).await?;
         let mut holders: Vec<_> = accepted.into_iter().map(|(name, _)| name).collect();
         holders.push(self.endpoint.settings.node.clone());
-        // Members that have refused the request count too. Such a member may not have started its replica
-        // yet, as after a disk error. If it has lost its replica, it opens an empty one once the list of
-        // pipelines has a leader.
+        // Wait for the members that have refused, too. Their replicas may not have started yet, as after a
+        // disk error. Even a member that has lost its replica ends the wait: it opens an empty one once the
+        // list of pipelines has a leader.
         holders.extend(survivors.iter().filter(|name| self.may_have_replica(&site.key, name)).cloned());
         Ok(holders)
     }

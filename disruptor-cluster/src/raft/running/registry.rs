@@ -85,7 +85,7 @@ fn decode_edit(payload: &[u8]) -> io::Result<Edit> {
 /// Returns an empty slot with the revision and the time of the edit at this sequence.
 fn slot_template(sequence: Sequence, written: SystemTime) -> Slot {
     let written_micros = written.duration_since(UNIX_EPOCH).unwrap_or_default().as_micros() as u64;
-    // A name without a slot has the revision 0.
+    // Revisions begin at 1, because 0 stands for a name without a slot.
     Slot { written_micros, revision: sequence as u64 + 1, ..Slot::default() }
 }
 

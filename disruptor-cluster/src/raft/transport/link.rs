@@ -70,12 +70,13 @@ pub(crate) fn frame(number: u64, body: &impl Serialize, mut into: Vec<u8>) -> Ve
 }
 
 impl Link {
+    /// Queues a frame, unless the link is closed.
     pub(crate) fn send(&self, number: u64, body: &impl Serialize) {
         let mut state = lock(&self.state);
         if !state.is_closed {
-            // Small frames share a buffer, and so a write.
-            let last = state.output.pop_if(|last| last.len() < READ_BYTES).unwrap_or_default();
-            state.output.push(frame(number, body, last));
+            // Append to the last buffer while it is small, so that small frames share one write.
+            let buffer = state.output.pop_if(|last| last.len() < READ_BYTES).unwrap_or_default();
+            state.output.push(frame(number, body, buffer));
             self.has_output.notify_one();
         }
     }
@@ -186,7 +187,8 @@ async fn read(
 fn make_room(buffer: &mut BytesMut, missing_bytes: usize) {
     let room = buffer.capacity() - buffer.len();
     // Reserving may copy the buffer, so it waits until the room is too small for a useful read.
-    let useful_read = missing_bytes.clamp(READ_BYTES / 16, READ_BYTES);
+    let smallest_read = READ_BYTES / 16;
+    let useful_read = missing_bytes.clamp(smallest_read, READ_BYTES);
     if room < useful_read {
         buffer.reserve(missing_bytes.max(READ_BYTES));
     }

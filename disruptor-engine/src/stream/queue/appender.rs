@@ -84,7 +84,7 @@ impl<'a> Appender<'a> {
 /// first of these events was appended at `since`.
 #[inline]
 fn schedule_sync(queue: &Queue, mut inner: MutexGuard<'_, Inner>, since: Instant, linger: Duration) {
-    // With this many events, nothing delays the sync.
+    // If many events are waiting, start the sync now, despite any linger or cork.
     let has_several_batches = inner.waiting.batches.len() > 1;
     if queue.is_half_full(&inner) || has_several_batches {
         queue.wake(inner);
@@ -99,8 +99,8 @@ fn schedule_sync(queue: &Queue, mut inner: MutexGuard<'_, Inner>, since: Instant
         }
         return;
     }
-    // A publisher inside `corked` may delay the sync too, until a `Cork` is dropped. This call creates that
-    // guard if necessary.
+    // Inside the function `corked`, the sync may wait until a guard called `Cork` is dropped. `holds_back`
+    // creates that guard if necessary.
     let waits_for_cork = cork::holds_back(&mut inner.has_cork, || queue.this.upgrade());
     if !waits_for_cork {
         queue.wake(inner);

@@ -76,7 +76,8 @@ impl LastEvent {
     /// about to produce one. Otherwise the error tells the reader to retry. `outputs_of` is the replicated
     /// service whose outputs the pipeline holds, if any.
     fn check_absent(self, app: &Shared, hosted: &Hosted, outputs_of: Option<&str>) -> Result<(), ApiError> {
-        // The service is asked first, so that the outputs with which it catches up aren't missed.
+        // Ask the service before the stream. In the other order, the service could write the event and catch
+        // up between the two checks, and both would miss it.
         let may_produce = outputs_of.is_some_and(|service| is_behind(app, service));
         if may_produce || self.sequence < hosted.pipeline.stream().next_sequence() {
             return Err(ApiError::later(format!("event {} isn't committed here yet", self.sequence)));
@@ -93,6 +94,7 @@ impl LastEvent {
         caller: Caller,
         headers: &HeaderMap,
     ) -> Result<(), ApiError> {
+        // Resume on the leader as the reader would, but ask for no events. Only the status matters.
         let request = Request::get(format!("/api/v1/disruptor/{name}/events?limit=0")).body(Body::empty());
         let mut request = request.expect("the name is that of a pipeline");
         request.headers_mut().clone_from(headers);

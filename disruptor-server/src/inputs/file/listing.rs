@@ -153,6 +153,7 @@ impl Selector {
     /// Returns the allowed regular files in `directory` whose names `is_wanted` accepts, as entries with the
     /// role `Rotated`.
     fn entries_in(&self, directory: &Path, is_wanted: impl Fn(&str) -> bool) -> Vec<Entry> {
+        // With `since: 0`, no file counts as older than the input.
         let role = |name: &str| is_wanted(name).then_some(Role::Rotated { since: 0 });
         let mut listing = Listing::default();
         // A directory that can't be listed counts as empty.

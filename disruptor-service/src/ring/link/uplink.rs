@@ -100,13 +100,13 @@ impl Writer {
 
     /// Buffers each effect's new position and follow-up calls, and its error.
     fn put_effect_changes(&mut self, ports: &Ports) {
-        for (effect, (port, sent)) in ports.effects.iter().zip(&mut self.positions).enumerate() {
+        for (effect, (port, sent_position)) in ports.effects.iter().zip(&mut self.positions).enumerate() {
             let follow_ups = Vec::from(port.change_outbox(|outbox| std::mem::take(&mut outbox.calls)));
-            // Read the position only now. While a follow-up is in the outbox, the position doesn't pass the
-            // call that has caused it.
+            // Read the position after emptying the outbox, because a follow-up in the outbox keeps the
+            // position from passing the call that has caused it.
             let next = port.next();
-            if next > *sent || !follow_ups.is_empty() {
-                *sent = next;
+            if next > *sent_position || !follow_ups.is_empty() {
+                *sent_position = next;
                 put(&mut self.frames, &Up::Position { effect, next, follow_ups }, &[]);
             }
             if let Some(failure) = lock(&port.error).take() {

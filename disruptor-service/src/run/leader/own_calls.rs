@@ -96,6 +96,7 @@ impl Changes {
         if self.are_in_flight || has_new_changes {
             leading.wake_after(current_end).unwrap_or(max_sleep)
         } else {
+            // Everything is processed, so `wake_after` would only keep the supervisor from sleeping.
             max_sleep
         }
     }
@@ -109,6 +110,7 @@ impl OwnCalls {
         leading: &Leading<'_, D>,
         max_sleep: Duration,
     ) -> Result<Duration, Failure> {
+        // Cancel the last turn's request for a wake-up. The steps below make a new one if they need it.
         leading.handle.ports.wake_at_sequence.set(Sequence::MAX);
         let sleep = self.fire_timers(leading, max_sleep)?;
         let follow_up_sleep = self.write_follow_ups(leading)?;
@@ -123,6 +125,7 @@ impl OwnCalls {
     ) -> Result<Duration, Failure> {
         let ports = &leading.handle.ports;
         let now = nanos(SystemTime::now());
+        // This doesn't sleep. It makes a new timer wake the supervisor, if it is due before this time.
         ports.sleep_until(now.saturating_add(duration_nanos(max_sleep)));
         // Read the changes first. If none are in flight, the due times that are read next are up to date.
         let changes = Changes::read(leading);
@@ -198,7 +201,7 @@ impl OwnCalls {
         if has_new_entries {
             return None;
         }
-        // A worker answers only if it still has a call that is due by the time in the question.
+        // No worker would answer unless a call is still due by the time in the question.
         let is_any_call_due = leading.handle.ports.due().call <= asked.until;
         if is_any_call_due { Some(asked) } else { None }
     }
@@ -221,11 +224,11 @@ impl OwnCalls {
         Some(calls)
     }
 
-    /// Returns how many scheduled calls may be written together, given the run's number of void calls. A call
-    /// is void if an earlier call of its batch has cancelled it, or has set an earlier timer. The size
-    /// doubles while no call is void, and otherwise falls back to one.
-    fn next_batch_size(&self, void_calls: i64) -> usize {
-        let has_new_void_call = void_calls > self.void_calls;
+    /// Returns how many scheduled calls may be written together. The size doubles with each batch, and falls
+    /// back to one after a void call.
+    fn next_batch_size(&self, void_calls_so_far: i64) -> usize {
+        // A call is void if an earlier call of its batch has cancelled it, or has set an earlier timer.
+        let has_new_void_call = void_calls_so_far > self.void_calls;
         if has_new_void_call { 1 } else { (2 * self.batch_calls).max(MIN_BATCH_CALLS) }
     }
 
@@ -240,7 +243,8 @@ impl OwnCalls {
         self.follow_ups.resize_with(effects.len(), FollowUps::default);
         for (port, follow_ups) in effects.iter().zip(&mut self.follow_ups) {
             let retry_delay = follow_ups.write_next_batch(leading, port)?;
-            // A batch sets a limit of zero only once: it is processed, so the next turn finds it committed.
+            // The limit is zero if the batch is processed already. That causes no busy loop, because the next
+            // turn finds the batch committed, and forgets it.
             if let Some(limit) = follow_ups.wake_after_batch(leading).or(retry_delay) {
                 sleep = sleep.min(limit);
             }
@@ -283,7 +287,8 @@ impl FollowUps {
         leading: &Leading<'_, D>,
         calls: &[OwnCall],
     ) -> Result<(), CallError> {
-        // The time of the first attempt stays until the log accepts the calls.
+        // The gate lets the scheduled calls go first that were due by `waiting_since`. A retry keeps the time
+        // of the first attempt, so that it doesn't wait for later ones too.
         let waiting_since = *self.since.get_or_insert_with(Instant::now);
         let receipt = leading.gate.append_follow_ups(calls, waiting_since)?;
         self.since = None;
