@@ -88,13 +88,14 @@ impl Listener {
     }
 
     /// Turns signals into requests, up to the request to stop. After that, it ends the process at the next
-    /// SIGINT or SIGTERM, or once the server has had `limit` and the time to close its files.
+    /// SIGINT or SIGTERM, or if the server hasn't stopped within `limit` plus `CLOSE_TIMEOUT`.
     async fn run(mut self, requests: mpsc::Sender<Request>, limit: Duration) {
         while self.next_request().await == Request::Reload {
             let _ = requests.send(Request::Reload);
         }
         let _ = requests.send(Request::Stop);
         let timeout = limit.saturating_add(CLOSE_TIMEOUT);
+        // 130 is the usual exit code of an interrupted process.
         tokio::select! {
             _ = self.interrupt.recv() => process::exit(130),
             _ = self.terminate.recv() => process::exit(130),

@@ -64,7 +64,8 @@ impl Inner {
         changed
     }
 
-    /// Notes the revisions of the nodes' lists of pipelines, and returns whether they have changed.
+    /// Returns whether a list of pipelines has changed since the last call: this node's own list, or its copy
+    /// of another node's list.
     fn observe_pipelines(&mut self) -> bool {
         let before = (self.own_revision, self.copies_revision);
         self.own_revision = self.node.services().last();

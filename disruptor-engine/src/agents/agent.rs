@@ -169,9 +169,14 @@ impl<'a, M: MessageType> Context<'a, M> {
     pub(super) fn trace<R>(&mut self, agent: &str, handle: impl FnOnce(&mut Self) -> R) -> R {
         /// In memory, every 64th root message is traced, with all its descendants.
         const ROOTS_PER_TRACE: Sequence = 64;
-        if !tracing::enabled!(tracing::Level::INFO)
-            || matches!(&self.input, Input::Memory(notes) if notes.root(self.sequence) % ROOTS_PER_TRACE != 0)
-        {
+        if !tracing::enabled!(tracing::Level::INFO) {
+            return handle(self);
+        }
+        let is_sampled = match &self.input {
+            Input::Memory(notes) => notes.root(self.sequence) % ROOTS_PER_TRACE == 0,
+            Input::Durable(_) => true,
+        };
+        if !is_sampled {
             return handle(self);
         }
         let correlation = self.correlation();

@@ -75,8 +75,9 @@ impl Named {
         let has_slots = name.starts_with(GROUP_PREFIX) || name.starts_with(CHANGES_PREFIX);
         let slots = if has_slots { Some(Slots::open(&directory)?) } else { None };
         let snapshot = read_snapshot_sequence(&directory, slots.as_ref())?;
-        if !is_new && position.is_none() && snapshot.is_none() {
-            // The consumer's creation may have ended before it had synced the name of its last file.
+        let creation_may_be_unfinished = !is_new && position.is_none() && snapshot.is_none();
+        if creation_may_be_unfinished {
+            // A crash may have come before the name of the consumer's last file was synced.
             files::sync_parent(&directory.join(POSITION)).map_err(Error::io("sync", &directory))?;
         }
         let upstream = all_upstream(&before);
@@ -87,6 +88,7 @@ impl Named {
             findings: Arc::clone(findings),
             torn: Mutex::new(torn),
             counts: Mutex::new(counts),
+            // -1 means "not started", and `Sequence::MAX` means "no saved state".
             position: position.unwrap_or(-1).into(),
             stored_position: position.unwrap_or(-1).into(),
             snapshot: snapshot.unwrap_or(Sequence::MAX).into(),
@@ -143,10 +145,10 @@ impl Named {
         let (position, counts) = self.counts()?;
         let handled_end = position.min(limit);
         let (mut records, end) = lock(&self.exceptions).records(from, handled_end, max_bytes);
-        // The counts belong to the position, so they follow only the records that end there. A consumer that
-        // keeps no counts sends none.
+        // The counts cover all events below the position, so they don't fit records that end earlier.
+        let reaches_position = end == position;
         let has_counted_events = counts.uncounted < counts.total();
-        if end == position && has_counted_events {
+        if reaches_position && has_counted_events {
             records.extend(outcome::encode_counts(position, &counts));
         }
         Some((records, end))
@@ -154,7 +156,8 @@ impl Named {
 
     /// Applies what [`export`](Self::export) returned on the leader.
     pub(crate) fn import(&self, from: Sequence, position: Sequence, records: &[u8]) -> Result<(), Error> {
-        match self.fence.guard(|| lock(&self.exceptions).replace(from, records))? {
+        let leader_counts = self.fence.guard(|| lock(&self.exceptions).replace(from, records))?;
+        match leader_counts {
             Some(counts) => self.advance(position, counts),
             None => self.move_to(position),
         }
@@ -167,13 +170,14 @@ impl Named {
         self.fence.guard(|| stored.write_unsynced(position))
     }
 
-    /// Syncs the exceptions, and then stores the position that covers them.
+    /// Syncs the exceptions (the rejected and dead-lettered events), and then stores the position.
     pub(crate) fn store(&self) -> Result<(), Error> {
         let mut stored = lock(&self.stored);
         let Some((position, counts)) = self.counts() else { return Ok(()) };
         self.fence.guard(|| {
             let mut exceptions = lock(&self.exceptions);
             exceptions.sync(position)?;
+            // The last exception's sequence is stored too, so that damage to their file can be detected.
             let last_outcome = exceptions.witness(position);
             drop(exceptions);
             files::point("position.store");
@@ -347,12 +351,15 @@ impl Named {
         let position = self.lowest_position()?;
         let snapshot = self.snapshot();
         let resumes_at = snapshot.map_or(position, |next| next.min(position));
+        // A consumer that can skip events doesn't need those that the leader has removed.
         let skips_to = if self.can_skip_events(snapshot.is_some()) { released } else { 0 };
         Some(resumes_at.max(skips_to))
     }
 
-    /// Returns the lower of the stored position and the current one, or `None` if there is neither. A replica
-    /// stores a new or rewound position only with its next checkpoint, and may lead before that.
+    /// Returns the lower of the stored position and the current one, or `None` if there is neither.
+    ///
+    /// The current one counts too, because a replica may begin to lead before its next checkpoint has stored
+    /// a new or rewound position.
     fn lowest_position(&self) -> Option<Sequence> {
         // Acquire: pairs with the Release in `store`.
         let stored = Some(self.stored_position.load(Ordering::Acquire)).filter(|position| *position >= 0);
@@ -383,7 +390,8 @@ impl Named {
     /// Rolls the consumer back after a truncation that has left only these `events`. For a group, the caller
     /// must first remove the truncated events from the saved state, with `saved::seal`.
     pub(crate) fn cut(&self, events: Range<Sequence>) -> Result<(), Error> {
-        // A state that includes a truncated event is useless, and only a group's can be repaired.
+        // A saved state that includes a truncated event must be rebuilt by a replay. A group is exempt,
+        // because the caller has repaired its state.
         let must_start_over = !self.is_group() && self.has_state_beyond(events.end);
         let has_moved =
             if must_start_over { self.move_back_for_replay(&events) } else { self.move_back_to(events.end) };
@@ -391,18 +399,21 @@ impl Named {
         if has_moved {
             self.store()?;
         }
-        // This comes last, so that after a crash the state still shows that the rollback is incomplete.
+        // Move the state last. After a crash before this point, it still shows that a rollback is needed.
         if must_start_over {
             self.move_state_aside()?;
         }
         Ok(())
     }
 
-    /// Moves the position back to the oldest of these `events` that hasn't expired for the consumer. Returns
-    /// whether the position has changed.
+    /// Moves the position back to where a replay of these `events` begins. Returns whether the position has
+    /// changed.
     fn move_back_for_replay(&self, events: &Range<Sequence>) -> bool {
         let Some((position, Counts { expired, .. })) = self.counts() else { return false };
-        let to = events.start.max(expired.cast_signed()).min(events.end);
+        // The consumer never got the `expired` events. A replay takes them to be the first events of the
+        // stream, so their count is also the sequence after them.
+        let end_of_expired = expired.cast_signed();
+        let to = events.start.max(end_of_expired).min(events.end);
         let is_ahead = position > to;
         if is_ahead {
             self.restart_at(to, expired);

@@ -298,7 +298,7 @@ impl Source {
         let position = named.position()?;
         let end = position.min(limit);
         match self.told.get(&named.name).copied() {
-            // The first report begins at the first event, though never after its own end.
+            // The first report begins at 0, unless a negative `limit` makes it end before that.
             None => Some(end.min(0)),
             // The consumer has advanced.
             Some(told) if end > told => Some(told),
@@ -341,7 +341,7 @@ impl Source {
         for name in &removed {
             self.forget_told(name);
         }
-        // `known` has no notes, so the removed ones are still in `told_states`.
+        // Also forget the notes that were removed. The loop above misses them, because `known` has no notes.
         self.told_states.retain(|_, save| save.named.strong_count() > 0);
         removed
     }
@@ -387,11 +387,11 @@ impl Source {
     /// # Errors
     /// Fails like [`Consumer::load_snapshot`].
     pub fn new_states(&mut self) -> Result<Vec<SavedState>, Error> {
-        // A group saves a full state, and its later changes in a note whose name sorts after the group's. A
-        // replica must never get changes without the state that they build on. So read the changes first, in
-        // case the group saves meanwhile, but return the state first.
+        // A group saves its full state, and then its changes in a note that is listed after the group. Read
+        // backwards: otherwise a save between the two reads could pair new changes with an older state.
         let backwards = self.consumer.core.consumers.all().into_iter().rev();
         let mut states = self.read_new_states(backwards)?;
+        // A replica must get the full state before the changes that build on it.
         states.reverse();
         Ok(states)
     }

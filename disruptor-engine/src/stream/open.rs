@@ -68,8 +68,11 @@ fn start_with_writer(
 ) -> Result<Arc<StreamCore>, Error> {
     let core = load(options, directory, journal.tail())?;
     let writer = core.open_queue(journal, FIRST_EPOCH);
-    core.spawn_threads(|core| core.supervise(Ok(writer), FIRST_EPOCH, None, None))
-        .inspect_err(|_| core.close())?;
+    let write = |core: &Arc<StreamCore>| {
+        let (activity, suspended_journal) = (None, None);
+        core.supervise(Ok(writer), FIRST_EPOCH, activity, suspended_journal);
+    };
+    core.spawn_threads(write).inspect_err(|_| core.close())?;
     Ok(core)
 }
 
@@ -83,6 +86,7 @@ fn start_unavailable(
     let core = load(options, directory, journal.tail())?;
     let reason = error.to_string();
     core.set_unavailable(&reason);
+    // With an error in place of its first writer, `supervise` recovers as it does after a failed write.
     let recover = |core: &Arc<StreamCore>| core.supervise(Err(reason), FIRST_EPOCH, None, Some(journal));
     core.spawn_threads(recover).inspect_err(|_| core.close())?;
     Ok(core)
@@ -95,10 +99,11 @@ fn load(options: Options, directory: PathBuf, tail: Tail) -> Result<Arc<StreamCo
     let core = new_core(options, directory, tail, parts);
     core.open_history()?;
     if !may_be_truncated(&core, committed, next) {
-        // Retention waits until the file of timers covers an event. So tell the timers now which events are
-        // committed, because on a full disk no later commit would.
+        // The timers can hold back retention until they learn that an event is committed. Tell them now,
+        // because on a full disk there may be no further commit.
         core.timers.commit(committed);
     }
+    // The retention note on the disk may hold a mere proposal, which was never replicated.
     let is_decided = false;
     core.load_retention(is_decided);
     core.update_retention();
@@ -107,10 +112,12 @@ fn load(options: Options, directory: PathBuf, tail: Tail) -> Result<Arc<StreamCo
 
 /// Whether a stream that was just opened may still lose some of its events, which end before `next`.
 fn may_be_truncated(core: &StreamCore, committed: Sequence, next: Sequence) -> bool {
-    // A standby with neither a confirmer nor a write-ahead log may lose any of its last events.
-    let is_unconfirmed_standby = core.is_standby() && !core.has_confirmer() && core.unwritten.is_none();
-    let awaits_confirmer = committed != next;
-    is_unconfirmed_standby || awaits_confirmer
+    let has_write_ahead = core.unwritten.is_some();
+    // A confirmer is the consumer that commits wait for. A standby with neither that nor a write-ahead log
+    // may lose any of its last events.
+    let is_unconfirmed_standby = core.is_standby() && !core.has_confirmer() && !has_write_ahead;
+    let has_uncommitted_events = committed != next;
+    is_unconfirmed_standby || has_uncommitted_events
 }
 
 /// The parts of a stream that come from its files.
@@ -134,6 +141,7 @@ fn read_parts(options: &Options, directory: &Path, tail: &Tail) -> Result<Parts,
     let timers = Timers::open_or_rebuild(directory, tail.first_sequence()?, &findings)?;
     restore(tail, &mut ids, &timers)?;
     let consumers = Consumers::open(directory, options.order.as_deref(), options.memory.clone(), findings)?;
+    // The confirmer is the consumer that commits wait for. Without one, every stored event is committed.
     let Some(confirmer_name) = options.commit_after.as_deref() else {
         return Ok(Parts { next, committed: next, confirmer: None, consumers, timers, ids });
     };
@@ -186,6 +194,7 @@ fn new_core(options: Options, directory: PathBuf, tail: Tail, parts: Parts) -> A
 fn restore(tail: &Tail, ids: &mut Ids, timers: &Timers) -> Result<(), Error> {
     let next = tail.durable();
     let ids_from = next - ids.window();
+    // The timers need the events from `timers.saved()` on, because their file covers only the earlier ones.
     let from = ids_from.min(timers.saved()).max(tail.first_sequence()?);
     let mut events = tail.follow(from)?;
     while let Some(stored) = events.next_event()? {
@@ -210,14 +219,15 @@ impl StreamCore {
         let thread = |name: &str| thread::Builder::new().name(name.to_owned()).stack_size(STACK_BYTES);
         let core = Arc::clone(self);
         let generation = self.timers.generation();
-        let timers = background::spawn(thread("stream-timers"), move || timer::run(&core, generation));
-        let timers = timers.map_err(Error::Thread)?;
+        let timer_thread = background::spawn(thread("stream-timers"), move || timer::run(&core, generation));
+        let timer_thread = timer_thread.map_err(Error::Thread)?;
         let core = Arc::clone(self);
-        let own = background::spawn(thread("stream"), move || work(&core));
-        if own.is_err() {
+        let own_thread = background::spawn(thread("stream"), move || work(&core));
+        if own_thread.is_err() {
+            // Don't leave the timer thread running alone.
             self.timers.retire_thread();
         }
-        *lock(&self.threads) = vec![own.map_err(Error::Thread)?, timers];
+        *lock(&self.threads) = vec![own_thread.map_err(Error::Thread)?, timer_thread];
         Ok(())
     }
 

@@ -179,15 +179,17 @@ impl Observer {
         crate::pipelines::adjust_reserve(self.pipelines.directory());
         let begun = Instant::now();
         self.evaluate(&AlertOverrides::default());
+        // After a slow evaluation, rest for `IDLE_RATIO` times its duration, to save processor time.
         timetable.next_alerts = Instant::now() + ALERT_INTERVAL.max(begun.elapsed() * IDLE_RATIO);
     }
 
-    /// Starts the grace period of each new outage. The longer that takes, the later it is done again.
+    /// Notes when each new outage began, which starts its grace period, and sets when to look again.
     fn look_for_outages(&self, begun: Instant, timetable: &mut Timetable) {
-        // Looking is what starts the grace periods, so the result isn't needed.
+        // The call itself notes the new outages, so its result isn't needed.
         self.outages();
-        timetable.outage_interval =
-            (begun.elapsed() * IDLE_RATIO).clamp(OUTAGE_INTERVAL, 4 * OUTAGE_INTERVAL);
+        // With many pipelines a look takes longer, so look less often to save processor time.
+        let rest = begun.elapsed() * IDLE_RATIO;
+        timetable.outage_interval = rest.clamp(OUTAGE_INTERVAL, 4 * OUTAGE_INTERVAL);
     }
 
     /// Adds a point to the history of each source.
@@ -206,6 +208,7 @@ impl Observer {
         let now = Instant::now();
         let previous = self.reusable_disk_use(now);
         let files = self.files_of_sources(&previous);
+        // When the last measurement began that included the idle sources.
         let complete = match previous.began {
             Some(began) => began.complete,
             // No size is reused, so this measurement is a complete one.
@@ -219,8 +222,8 @@ impl Observer {
         *lock(&self.disk) = measured;
     }
 
-    /// Returns the previous measurement. Once in `IDLE_DISK_INTERVAL`, it returns an empty one instead, so
-    /// that the idle sources are measured too.
+    /// Returns the previous measurement, whose sizes are reused for idle sources. Returns an empty one if
+    /// those sources haven't been measured for `IDLE_DISK_INTERVAL`.
     fn reusable_disk_use(&self, now: Instant) -> DiskUse {
         let previous = lock(&self.disk).clone();
         let is_recent = previous.began.is_some_and(|began| now - began.complete < IDLE_DISK_INTERVAL);

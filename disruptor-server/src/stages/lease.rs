@@ -33,12 +33,15 @@ impl Lease {
         Self { neighbours: Arc::clone(neighbours), pipeline, until: None }
     }
 
-    /// Fails unless this server leads. This may wait for the other servers.
+    /// Fails if another server may lead the pipeline by now. This may wait for the other servers. A pipeline
+    /// that Raft doesn't replicate always passes.
     pub(crate) fn check(&mut self) -> Result<(), Failure> {
         let Some(pipeline) = &self.pipeline else { return Ok(()) };
         let Some(cluster) = self.neighbours.relay.get() else { return Ok(()) };
-        if self.until.is_none_or(|until| Instant::now() >= until) {
-            // The cluster returns `None` for a pipeline that Raft doesn't replicate.
+        let must_renew = self.until.is_none_or(|until| Instant::now() >= until);
+        if must_renew {
+            // `None` means that Raft doesn't replicate the pipeline. A migration can change that, so ask
+            // again later.
             let until = cluster.confirm_lead(pipeline).map_err(Failure::Wait)?;
             self.until = Some(until.unwrap_or_else(|| Instant::now() + RECHECK_INTERVAL));
         }

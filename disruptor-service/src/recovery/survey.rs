@@ -188,7 +188,8 @@ fn infer(snapshot: Option<&Snapshot>, decisions: &Decisions, effects: &[String])
         }
     }
     let is_effect = true;
-    stages.extend(effects.iter().map(|name| Stage::new(name, is_effect, 0)));
+    let first_sequence = 0;
+    stages.extend(effects.iter().map(|name| Stage::new(name, is_effect, first_sequence)));
     Manifest::unrecorded(stages, retired)
 }
 

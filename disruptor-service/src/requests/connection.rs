@@ -133,15 +133,15 @@ impl<D: Declaration> Registration<D> {
         resume: Resume,
         caller: Option<&Caller>,
     ) -> Result<Start<D::Reply>, CallError> {
+        // The first round only looks for a session. If there is none, the next round logs `opening`.
         let mut opening = None;
         loop {
             let start = self.start(since, last_reply, opening).await?;
             match self.attach(resume, caller)? {
                 Attached::Open(open) => return Ok(Start { attachment: Some(open), ..start }),
                 Attached::Closed(closed) => return Ok(Start { ending: Some(closed), ..start }),
-                // `attach` has turned this case into an error.
+                // This can't happen: `attach` returns an error for a session that is closing.
                 Attached::Closing => return Ok(start),
-                // Another round logs the entry that opens a session.
                 Attached::Missing => {
                     let entry = SessionEntry::Open { client: self.client };
                     opening = Some(Entry::Session(entry, caller.map(Caller::as_str)));
@@ -150,10 +150,10 @@ impl<D: Declaration> Registration<D> {
         }
     }
 
-    /// Waits until the service has processed every entry in the log, and so all earlier calls of the client.
-    /// Returns the receipt of the last of these entries, and what the service knows of the client's calls.
+    /// Registers this connection with the gate or, with `opening`, logs that entry to open a session. Then
+    /// waits until the service has processed the whole log, and so all earlier calls of the client.
     ///
-    /// Before that, it registers this connection with the gate, or logs `opening`, which opens a session.
+    /// Returns the receipt of the log's last entry, and what the service knows of the client's calls.
     async fn catch_up(
         &self,
         since: Option<Sequence>,
@@ -181,7 +181,7 @@ impl<D: Declaration> Registration<D> {
     /// session is closing, so that the client asks again.
     fn attach(&self, resume: Resume, caller: Option<&Caller>) -> Result<Attached, CallError> {
         let run = self.shared.run().ok_or(CallError::Recovering)?;
-        // The end of a run closes the mailbox before the next run begins.
+        // The end of a run closes the mailbox. So if it is still open, `run` is the one that `catch_up` saw.
         if self.mailbox.is_closed() {
             return Err(CallError::Recovering);
         }
@@ -191,6 +191,7 @@ impl<D: Declaration> Registration<D> {
                 None => Ok(Attached::Missing),
             },
             Attached::Closing => {
+                // Wake the supervisor, so that it closes the session soon.
                 self.shared.signals.supervisor.wake();
                 Err(CallError::Recovering)
             }
@@ -426,9 +427,11 @@ impl<D: Declaration> Connection<D> {
     ) -> Result<(), CallError> {
         let end = self.check_in_turn(first, inputs.len(), acknowledged)?;
         // The calls `first..first_new` are retries, and the calls `first_new..end` are new.
-        let first_new = self.resumed.next.clamp(first, end);
+        let first_unknown_to_service = self.resumed.next;
+        let first_new = first_unknown_to_service.clamp(first, end);
         if first_new < end {
             let new_inputs = inputs.skip((first_new - first) as usize);
+            // The calls from `first` on still need their replies, so don't log them as acknowledged.
             self.log_new_calls(first_new, acknowledged.min(first), arrived, new_inputs)?;
         }
         self.retries.extend(first..first_new);
@@ -492,8 +495,9 @@ impl<D: Declaration> Connection<D> {
         context: &mut Context<'_>,
         each: impl FnMut(u64, Outcome<D::Reply>),
     ) -> Poll<Result<(), CallError>> {
-        // The collector adds an entry's messages, then its reply, and then releases the messages. These three
-        // steps read in the opposite order, and so find everything that must come first.
+        // The collector adds an entry's messages, then adds its reply, and then releases the messages. Read
+        // in the opposite order. Then no released message is found without its entry's reply, and no reply
+        // without the messages before it.
         let released_end = self.attachment.as_ref().map(|attachment| attachment.released(context.waker()));
         let is_over = self.registration.mailbox.take(&mut self.replies, context);
         if let Some(released_end) = released_end {
@@ -513,10 +517,11 @@ impl<D: Declaration> Connection<D> {
     fn find_due_messages(&mut self, released_end: Sequence) {
         let Some(attachment) = &mut self.attachment else { return };
         attachment.look_ahead();
-        // No message may overtake the stored reply of a call that the client has yet to send again.
+        // The client has yet to resend the calls that it has neither sent on this connection nor
+        // acknowledged. No message may overtake the stored reply of such a call.
         let first_to_resend = self.next.max(self.acknowledged);
         self.messages_end = match self.resumed.first_sequence(first_to_resend) {
-            Some(stored_reply) => stored_reply.min(released_end),
+            Some(sequence_of_reply) => sequence_of_reply.min(released_end),
             None => released_end,
         };
     }

@@ -292,6 +292,7 @@ impl Drop for Embedded {
     fn drop(&mut self) {
         let thread = lock(&self.thread).take();
         let list = lock(&self.list).take();
+        // Dropping the handle tells the replica of the list of pipelines to stop.
         drop(list);
         self.node = None;
         if let Some(thread) = thread {

@@ -21,13 +21,14 @@ const DIAL_TIME: Duration = Duration::from_secs(1);
 
 /// Returns the history with which this node founds the list of pipelines.
 ///
-/// A list that begins again after damage keeps its cluster id. With another id, no new replica would follow
-/// the existing pipelines. The list also keeps its generation, so that it doesn't replace the list of an
-/// absent server.
+/// A list that begins again after damage keeps its cluster id, if that is known. With another id, no new
+/// replica would follow the existing pipelines.
 async fn history_of_list(node: &Node, own: &Standing) -> io::Result<History> {
     if let Some(former) = own.lineage() {
+        // Keep the generation too, so that this list doesn't replace the list of an absent server.
         return Ok(History::begin(former.cluster, former.generation));
     }
+    // The former history is unknown, but the list's own records may still name the cluster.
     let known_cluster = if own.has_past() { node.listed_cluster().await? } else { None };
     let cluster = known_cluster.unwrap_or_else(|| fastrand::u64(..));
     let generation = 0;
@@ -105,11 +106,14 @@ impl Replica {
         let majority = list_voters / 2 + 1;
         let census = self.census(list_voters, majority, waited);
         let Some(voters) = self.choose_founders(own, others, census)? else { return Ok(()) };
-        let history = History::begin(node.cluster_id().ok_or_else(lost)?, 0);
+        let generation = 0;
+        let history = History::begin(node.cluster_id().ok_or_else(lost)?, generation);
         let founding = node.record_founding(&self.key, Founding { history, voters }).await?;
         self.begin(&founding, own, others).await
     }
 
+    /// Counts the nodes, including this one. There are `all` of them, and an empty group needs `needed` of
+    /// them as founders.
     fn census(&self, all: usize, needed: usize, waited: Duration) -> Census {
         Census {
             all,
@@ -122,7 +126,6 @@ impl Replica {
     }
 
     /// Returns the group's first voters, or `None` if this replica must wait. Fails if too few nodes respond.
-    /// For a pipeline, it fails only after `PATIENCE`, so that the nodes have time to open their replicas.
     fn choose_founders(
         &self,
         own: &Standing,
@@ -133,6 +136,7 @@ impl Replica {
             Step::Alone => vec![own],
             Step::Together => others.iter().chain([own]).collect(),
             Step::Wait => return Ok(None),
+            // A pipeline doesn't fail at once, because the other nodes need time to open their replicas.
             Step::Lacks(_) if census.waited < PATIENCE && self.key != Key::REGISTRY => return Ok(None),
             Step::Lacks(count) => {
                 return Err(io::Error::other(self.describe_lack(count, census, own, others)));

@@ -163,18 +163,18 @@ impl<S> Appends<'_, S> {
         self.held = None;
     }
 
-    /// If the follower trails, makes the entries after this request, which has `bytes`, wait until `end`.
-    /// They don't wait if the follower is behind, or if this request is large.
+    /// Holds back a trailing follower's next entries until `end`. There is no pause if this request leaves
+    /// the follower behind the log, or if its size in `bytes` is large.
     #[inline]
     fn pause_if_trailing(&mut self, request: &AppendEntriesRequest<Types>, bytes: usize, end: Instant) {
         let Some(trailing) = &mut self.trailing else { return };
         let log = &self.client.network.log;
-        let has_all = request.entries.last().is_some_and(|it| Some(it.log_id.into()) == log.state().last());
-        trailing.until = if has_all && bytes < MAX_TRAILING_BYTES { Some(end) } else { None };
+        let is_caught_up =
+            request.entries.last().is_some_and(|it| Some(it.log_id.into()) == log.state().last());
+        trailing.until = if is_caught_up && bytes < MAX_TRAILING_BYTES { Some(end) } else { None };
     }
 
-    /// Returns the commit that this request announces, and notes the time. Returns `None` instead if the last
-    /// announcement is more recent than `delay`, and a later request is sure to make the next one.
+    /// Returns the commit that this request announces, if any, and notes the time of the announcement.
     #[inline]
     fn announce_commit(
         &mut self,
@@ -182,7 +182,8 @@ impl<S> Appends<'_, S> {
         now: Instant,
         delay: Duration,
     ) -> Option<Id> {
-        // Committing the request's own entries will cause that later request.
+        // An announcement wakes the follower, so skip it if the last one was within `delay`. That is safe
+        // only if this request has uncommitted entries, because their commit causes another request.
         if has_uncommitted(request) && self.announced.is_some_and(|at| now - at < delay) {
             return None;
         }
@@ -228,13 +229,14 @@ impl<S> Appends<'_, S> {
     /// the last entry that the follower has acknowledged.
     fn decide_trailing(&mut self, last: Option<Id>) {
         let Network { endpoint, log, trailing: permits, .. } = &self.client.network;
-        // If `last` is committed already, the other replicas are a majority without this follower.
-        let is_spare = endpoint.has_few_cores && last <= log.state().committed;
-        if !is_spare {
+        // If `last` was committed before this reply, the other replicas are a majority without this follower.
+        let may_trail = endpoint.has_few_cores && last <= log.state().committed;
+        if !may_trail {
             self.trailing = None;
             return;
         }
-        // There is only one permit, so that only one follower trails. If this one has it, it keeps it.
+        // There is only one permit, so that only one follower trails. If this follower holds it already,
+        // `try_acquire` fails, and the follower goes on trailing.
         if let Ok(_permit) = permits.try_acquire() {
             self.trailing = Some(Trailing { _permit, until: None });
         }

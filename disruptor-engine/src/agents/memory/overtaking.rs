@@ -64,6 +64,7 @@ impl Overtaking {
             self.done.pop_front();
             return true;
         }
+        // The message belongs to the backlog, and so ends the row of urgent messages.
         self.in_a_row = 0;
         false
     }

@@ -38,13 +38,14 @@ impl Point {
     }
 }
 
-/// Rounds a number to four digits, so that it serializes compactly.
+/// Rounds a number to four significant digits, so that it serializes compactly.
 pub(super) fn rounded(number: f64) -> f32 {
     if number == 0.0 || !number.is_finite() {
         return 0.0;
     }
-    let digits = 3 - number.abs().log10().floor() as i32;
-    let factor = 10_f64.powi(digits);
+    let power_of_first_digit = number.abs().log10().floor() as i32;
+    // This factor moves exactly four digits in front of the decimal point.
+    let factor = 10_f64.powi(3 - power_of_first_digit);
     ((number * factor).round() / factor) as f32
 }
 
@@ -79,8 +80,10 @@ impl Series {
     /// points from this step onward are replaced.
     pub(super) fn put(&mut self, step: u64, point: Option<Point>, most: u64) {
         if step <= self.end {
-            self.cut_end(self.end + 1 - step);
+            let replaced_points = self.end + 1 - step;
+            self.cut_end(replaced_points);
         } else if self.length > 0 {
+            // The steps between the last point and this one have no data.
             let gap = Run { point: None, length: step - self.end - 1 };
             self.append(gap);
         }

@@ -41,9 +41,9 @@ impl Silence {
     /// Returns the `silence` to pass to [`confirm`](super::leadership::confirm): the client's silence or
     /// twice the server's, whichever is shorter. Returns `None` if the connection has no heartbeats.
     pub(super) fn for_leadership(self) -> Option<Duration> {
-        // A leader that is cut off should end the connection about as soon as the client would give up on a
-        // frozen server. `confirm` fails after a quarter of the result, which doubling makes half of the
-        // server's silence.
+        // `confirm` fails after a quarter of the result, so after at most half of the server's silence. A
+        // leader that is cut off then ends the connection about as soon as the client would give up on a
+        // frozen server.
         let twice_of_server = self.of_server.map(|silence| 2 * silence);
         [self.of_client, twice_of_server].into_iter().flatten().min()
     }
