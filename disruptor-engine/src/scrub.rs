@@ -96,8 +96,8 @@ impl Scrub {
     /// Continues a pass whose stream has been closed and opened again.
     pub fn resume(&mut self, stream: &Stream) {
         self.core = Arc::downgrade(stream.core());
-        // Count every report of the reopened stream as newer than this pass. The pass doesn't repeat the
-        // parts that it has checked, so it must not clear the damage in those reports.
+        // A pass clears the known damage only if the stream's count of damage reports still equals `reports`.
+        // The reopened stream counts from 0, and its reports may be about parts that this pass won't repeat.
         self.reports = 0;
         if let Some(events) = &mut self.events {
             events.follow = None;
@@ -128,7 +128,8 @@ impl Scrub {
         match stepped {
             // The pass goes on.
             Ok(Some(_)) => {}
-            // The pass is complete. A file that was partly unreadable when the stream opened still counts.
+            // The pass is complete, and has found nothing. But a consumer's file that was torn when the
+            // stream opened must still be reported.
             Ok(None) => core.findings().conclude(self.reports, core.consumers.torn_file()),
             Err(error) => {
                 if let Some(damage) = error.damage() {

@@ -118,7 +118,7 @@ impl Cluster {
 
     /// Stores what Raft reports about the peers.
     fn update_raft_warnings(&self) {
-        // Only NATS uses the pipelines that this call is given.
+        // On Raft, `check_streams` only returns the warnings about the peers, and needs no pipelines.
         let reported = self.backend().check_streams(&[]);
         lock(&self.state).findings.backend = reported.into_iter().map(Warning::Backend).collect();
     }

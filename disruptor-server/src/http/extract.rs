@@ -64,10 +64,10 @@ const MAX_PAYLOAD_BYTES: u64 = 2 << 20;
 const NODE_MARKS: &[u8] = b"{[,.=:\n";
 const NODE_BYTES: usize = 1536;
 
-/// Whether the body of a request to this path may be parsed into a tree. The replacement data of a dead
-/// letter isn't, because it is an event. Neither is a request to a group.
+/// Whether a body for this path may be parsed into a syntax tree, which needs extra memory. The exceptions
+/// are requests to a group, and a dead letter's replacement data, which is an event.
 fn is_parsed_into_tree(path: &str) -> bool {
-    // Those paths begin with `/api/v1/disruptor/PIPELINE/`.
+    // The exceptions' paths begin with `/api/v1/disruptor/PIPELINE/`.
     let segment_after_pipeline = path.split('/').nth(5);
     !matches!(segment_after_pipeline, Some("dead" | "groups"))
 }

@@ -191,8 +191,8 @@ fn authorize(
     require_scope(app, access, rule.reach, pipeline)
 }
 
-/// Returns the grant of a request's token or ticket. The route decides which tickets can replace a token, and
-/// what they must be signed for.
+/// Returns the grant of a request's token or ticket. The route decides which tickets it accepts: a plain
+/// ticket, which names no user, must be signed for the route's purpose, and a user's for the route's service.
 fn identify_for_route(
     policy: &Policy,
     headers: &HeaderMap,
@@ -220,6 +220,7 @@ fn require_scope(app: &App, access: &Access, reach: Reach, pipeline: Option<&str
 
 /// Returns what a ticket without a user must be signed for, or `None` if the route takes no such ticket.
 fn plain_ticket_purpose(reach: Reach, method: &Method, pipeline: &str) -> Option<String> {
+    // Such a ticket is either for reading a pipeline, or for opening a service's connection, which is a GET.
     let reads = reach == Reach::PipelineOrTicket;
     let connects = reach == Reach::Service && method.is_safe();
     if reads || connects { Some(ticket_purpose(pipeline, connects)) } else { None }

@@ -10,6 +10,8 @@ use rustix::io::Errno;
 /// Returns the problem of a pipeline whose stream can't be opened.
 pub(super) fn unopened(error: &Error) -> Problem {
     let Some(damage) = error.damage() else { return stream_failed(error) };
+    // A read that fails with an I/O error is reported as damage too. But it may succeed later, so it gets a
+    // cause of its own.
     let cause = match cause_of_stream(error) {
         ProblemCause::DiskError => ProblemCause::Unreadable,
         _ => ProblemCause::Damage,

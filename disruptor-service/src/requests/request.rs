@@ -57,7 +57,9 @@ struct Inputs {
 
 impl<'a, D: Declaration> Request<'a, D> {
     pub(crate) fn new(shared: &'a Shared<D>) -> Self {
-        Self { shared, id: None, caller: None, timeout: shared.config.timeout, after: -1, arrived: None }
+        // By default, a query waits for no entry.
+        let after = -1;
+        Self { shared, id: None, caller: None, timeout: shared.config.timeout, after, arrived: None }
     }
 
     /// Makes a single call safe to retry. A later call with the same id and input gets the same answer and
@@ -157,8 +159,8 @@ impl<'a, D: Declaration> Request<'a, D> {
     /// Tries once to send the input that a server has parsed from a body, without blocking. The returned
     /// future has no timeout.
     ///
-    /// If the body didn't parse, `input` is the parser's error. The call may still be the retry of a call
-    /// that an earlier build has accepted, so the error is returned at once only if the id isn't in the log.
+    /// If the body didn't parse, `input` is the parser's error. An earlier build may have accepted that body,
+    /// so the call counts as a retry if the log has its id. Otherwise it fails with that error.
     #[doc(hidden)]
     pub fn send_parsed(
         self,
@@ -360,7 +362,8 @@ impl<'a, D: Declaration> Request<'a, D> {
         let logged_at = gate.admit_retry(&id, promise).map_err(|error| self.shared.explain(error))?;
         let Some(sequence) = logged_at else { return Ok(None) };
         self.wake_collector();
-        // The logged call may be a different one. The `Doubt` holds what is needed to compare the two later.
+        // So far only the ids match. Before the caller gets the reply, this call (the `Claim`) is compared
+        // with the logged one. The `Doubt` adds what is needed to read that one from the log.
         let log = self.shared.log().ok_or_else(|| self.shared.refusal())?;
         let claim = Claim {
             id: id.into_owned(),
@@ -380,8 +383,10 @@ impl<'a, D: Declaration> Request<'a, D> {
         deadline: Option<Instant>,
     ) -> Result<Pending<Vec<D::Reply>>, CallError> {
         let gate = &self.shared.gate;
+        // `ends` begins with a 0, so each two neighbours are the start and the end of an input.
         let inputs = ends.windows(2).map(|bounds| &bytes[bounds[0]..bounds[1]]);
         if inputs.len() == 0 {
+            // An empty batch logs nothing, and is answered at once.
             let (promise, pending) = promise(deadline);
             promise.complete(Ok(Answer::new(gate.processed(), Vec::new())));
             return Ok(pending);
@@ -399,8 +404,8 @@ impl<'a, D: Declaration> Request<'a, D> {
     /// Fails if this thread runs one of the service's own effects, and waiting for a reply could deadlock.
     fn check_own_effect(&self) -> Result<(), CallError> {
         let Some(held_from) = acting_effect(&self.shared.signals) else { return Ok(()) };
-        // The effect holds its slot while it waits, so a call behind a long backlog would never enter the
-        // ring.
+        // While the effect waits, the ring can't reuse its slots from `held_from` on. Behind a long backlog,
+        // the new call would therefore never get a slot.
         if self.has_long_backlog(held_from) {
             let reason =
                 "an effect can't wait for its own service while calls wait for the effect: use `follow_up`";
@@ -414,7 +419,7 @@ impl<'a, D: Declaration> Request<'a, D> {
         let current = lock(&self.shared.current);
         let backlog = current.streams.as_ref().map_or(0, |streams| streams.log.next_sequence() - from);
         let Some(run) = &current.run else { return false };
-        // The other half doesn't count as room, because the feeder may wait for that many free slots.
+        // The feeder may wait until half of the ring is free, so a ring that is half full can block it.
         let half_ring = (run.monitor.ring_size() / 2) as Sequence;
         backlog >= half_ring
     }
@@ -574,6 +579,7 @@ fn invalid(reason: String) -> CallError {
 
 /// Merges the answers of a shard's workers into one, which has the lowest of their sequences.
 pub(crate) fn combine<T>(answers: Vec<Answer<T>>) -> Answer<Vec<T>> {
-    let sequence = answers.iter().map(|answer| answer.sequence).min().unwrap_or(-1);
+    let before_first_entry = -1;
+    let sequence = answers.iter().map(|answer| answer.sequence).min().unwrap_or(before_first_entry);
     Answer::new(sequence, answers.into_iter().map(|answer| answer.value).collect())
 }

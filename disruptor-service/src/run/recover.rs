@@ -332,8 +332,8 @@ impl<'a, D: Declaration> Recovery<'a, D> {
             first: self.cursor.next,
             replies,
             clients,
-            // Keep replies longer than the log keeps ids. After the log has recognized a retry, the calls in
-            // flight may still be processed before the collector looks up the reply.
+            // A retry's reply must still be there when the collector looks it up. By then the collector may
+            // also have processed the calls in flight, so keep replies for two rings longer than ids.
             reply_window: self.log.id_window() + 2 * self.log.ring_size() as i64,
             writer: OutputWriter::new(publisher, self.written, tail, self.produced),
             skipped: self.decisions.skipped_inputs(),
@@ -407,7 +407,8 @@ impl<'a, D: Declaration> Recovery<'a, D> {
     ) -> SnapshotWriter<D> {
         let mut replayer =
             Replayer { baselines: Vec::new(), decisions: self.decisions.clone(), limits: self.limits() };
-        // After a reshard, the run's states differ from the loaded ones, so no replay can start from those.
+        // A snapshot can be computed by replaying the log from a baseline. The run's start is the first one,
+        // unless a reshard has made the run's states differ from the loaded ones.
         if self.resharded.is_empty() {
             replayer.add_baseline(Baseline {
                 next: self.cursor.next,
@@ -455,8 +456,8 @@ impl<'a, D: Declaration> Recovery<'a, D> {
             replicate: Replicate::new(replicate),
             sequencer,
             handle: Arc::clone(&writer.handle),
-            // Both share this table. The feeder adds the leader's hashes from the log, and `writer` adds this
-            // replica's, so that they are compared.
+            // The snapshots' hashes are compared in this table. The feeder adds the leader's hashes from the
+            // log, and `writer` adds this replica's.
             snapshot_hashes: Arc::clone(&writer.snapshot_hashes),
             accepted_below: self.decisions.accepted_below,
             checked_from: self.first_after_skips(),

@@ -49,12 +49,13 @@ pub(super) enum Verdict {
 impl Record {
     /// Describes the end of this session to a client that has received this many messages.
     pub(super) fn ending(&self, reason: CloseReason, received: u64) -> Ending {
+        // `Lost` means that the client has messages that this log lacks, so the two counts can't be compared.
         let missed = if reason == CloseReason::Lost { None } else { self.sent.checked_sub(received) };
         Ending { reason: Some(reason), missed }
     }
 
-    /// Whether the last message that the client has received is also in this log. Its time tells it from
-    /// a message with the same number that a failover has lost.
+    /// Whether the last message that the client has received is also in this log. After a failover has lost
+    /// a message, another one may get its number, so this compares the times too.
     fn has_same_history(&self, resume: Resume) -> bool {
         self.time_of_last(resume.received) == Some(resume.time)
     }
@@ -96,8 +97,8 @@ impl Sessions {
     pub(super) fn attach(&mut self, client: u128, resume: Resume) -> Verdict {
         let session = match self.find_open(client, resume) {
             Ok(session) => session,
-            // Only a client that has been told its session is told of its end.
             Err(ending) if resume.session.is_some() => return Verdict::Closed(ending),
+            // A client that names no session has never learned of one, so it isn't told that one has ended.
             Err(_) => return Verdict::Missing,
         };
         let record = &self.records[&session];
@@ -149,7 +150,9 @@ impl Sessions {
         let Some(leader) = &self.leader else { return };
         let deadlines = leader.deadlines.clone();
         for (deadline, session) in deadlines {
-            if self.records[&session].presence == Presence::Absent(deadline) {
+            // The other sessions with a deadline are closing, and stay due at once.
+            let is_in_grace_period = self.records[&session].presence == Presence::Absent(deadline);
+            if is_in_grace_period {
                 self.set_presence(session, Presence::Absent(deadline.saturating_add_signed(nanos)));
             }
         }
@@ -216,7 +219,8 @@ impl Sessions {
         (SessionEntry::Close { client: record.client, session, reason }, record.caller.clone())
     }
 
-    /// Decides to close the sessions with the largest backlogs, until the others are a tenth below the limit.
+    /// Marks the sessions with the largest backlogs as closing, until the other backlogs add up to at most
+    /// 90% of `MAX_TOTAL_BYTES`.
     fn condemn_largest(&mut self) {
         let mut by_size: Vec<_> = self.records.iter().map(|(id, record)| (record.bytes, *id)).collect();
         by_size.sort_unstable();

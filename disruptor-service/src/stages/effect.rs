@@ -80,6 +80,7 @@ impl<D: Declaration> Effect<D> {
         call: impl FnOnce(&mut FollowUp<D::Input>) -> R,
     ) -> HandlerResult {
         let handled = if header.is_call() { self.call(header, call) } else { self.handle_other(header) };
+        // A stage releases its slots only at the end of a batch. Record that for `acting_effect`.
         if end_of_batch && handled.is_ok() {
             self.released = header.sequence + 1;
         }
@@ -103,10 +104,11 @@ impl<D: Declaration> Effect<D> {
         if self.ports.has_ended.get() {
             return Err(Fatal::new("the run has ended while the effect was stuck").into());
         }
-        // A skipped call doesn't end a batch, because the handler never hears of it.
-        if self.skips.contains(&(header.sequence, FailureKind::Effect)) {
-            let writes = true;
-            return self.advance(header.sequence + 1, writes);
+        let is_skipped = self.skips.contains(&(header.sequence, FailureKind::Effect));
+        if is_skipped {
+            // The handler never sees this call, so `is_in_batch` stays as it is.
+            let stores_position = true;
+            return self.advance(header.sequence + 1, stores_position);
         }
         self.run_and_advance(header, call)
     }
@@ -118,7 +120,7 @@ impl<D: Declaration> Effect<D> {
     }
 
     /// Runs the handler for a call, sends its follow-up calls, and advances the position. The position is
-    /// written at the end of a batch.
+    /// stored at the end of a batch.
     #[inline(always)]
     fn run_and_advance<R: Returns>(
         &mut self,
@@ -130,8 +132,8 @@ impl<D: Declaration> Effect<D> {
         if !self.follow_up.inputs.is_empty() {
             self.send_follow_ups(header.sequence);
         }
-        let writes = header.ends_batch();
-        self.advance(header.sequence + 1, writes)
+        let stores_position = header.ends_batch();
+        self.advance(header.sequence + 1, stores_position)
     }
 
     /// Runs the handler for a call, and records its failure, if any.
@@ -179,7 +181,7 @@ impl<D: Declaration> Effect<D> {
     /// Records an error that the handler has returned, and discards the follow-up calls of that attempt.
     #[cold]
     fn record_error(&mut self, header: &Header, error: &dyn std::fmt::Display) {
-        // A handler that works in batches hasn't completed this batch.
+        // If the handler works in batches, the error leaves its batch unfinished, even at the last call.
         self.is_in_batch = self.works_in_batches;
         self.follow_up.inputs.clear();
         *lock(&self.ports.effects[self.port].error) = Some(self.failure(header, error));
@@ -220,27 +222,28 @@ impl<D: Declaration> Effect<D> {
     /// On a standby, moves past a call if no leader will run this effect for it.
     fn skip_if_no_leader_runs_effect(&mut self, sequence: Sequence) {
         let port = &self.ports.effects[self.port];
-        // A replay or a simulated standby has no leader to wait for.
+        // Only a replay, a simulation and a stage process lack a stored position. The first two have no
+        // leader to wait for.
         let is_replay_or_simulation = port.position.is_none() && !self.ports.is_stage_process();
         if is_replay_or_simulation {
             self.next = sequence + 1;
         }
-        // The leader's build lacks this effect. A newly added effect starts running only once a replica that
-        // has the effect becomes the leader.
+        // If the leader's build lacks this effect, the leader won't move the position, so the standby does.
+        // A new effect begins to run only once a replica that has it leads.
         if port.is_unknown_to_leader.get() {
             port.advance(sequence + 1);
         }
     }
 
-    /// Handles a slot without a call: the position may move past it, and a snapshot gets this effect's part.
+    /// Handles a slot without a call. If the slot is a snapshot, this adds the effect's part to it.
     #[inline(never)]
     fn handle_other(&mut self, header: &Header) -> HandlerResult {
-        // An idle effect must not look stuck. That applies on a leader that has replayed its log, and in a
-        // run that was set aside to run only the effects (see `ring/side_run.rs`).
+        // Move the position past the slot, so that an idle effect doesn't look stuck. Only two kinds of run
+        // do so: a leader's after its replay, and a side run (see `ring/side_run.rs`).
         let reports_progress = || self.ports.is_live.get() || self.ports.side_run.is_aside();
         if !self.has_handled(header.sequence) && reports_progress() {
-            let writes = false;
-            self.advance(header.sequence + 1, writes)?;
+            let stores_position = false;
+            self.advance(header.sequence + 1, stores_position)?;
         }
         if header.has(Header::SNAPSHOT) {
             self.ports.contribute(Part::Effect { effect: self.port, is_in_batch: self.is_in_batch });
@@ -248,22 +251,22 @@ impl<D: Declaration> Effect<D> {
         Ok(())
     }
 
-    /// Advances the position, unless the handler is in the middle of a batch. If `writes` is true, the new
-    /// position survives a crash of this process.
+    /// Advances the position, unless the handler is in the middle of a batch. With `stores_position`, the
+    /// new position survives a crash of this process.
     #[inline]
-    fn advance(&mut self, next: Sequence, writes: bool) -> HandlerResult {
+    fn advance(&mut self, next: Sequence, stores_position: bool) -> HandlerResult {
         if self.is_in_batch {
             return Ok(());
         }
         self.next = next;
         let port = &self.ports.effects[self.port];
-        // Through the outbox, the position stops at the first call whose follow-ups aren't committed.
         if self.has_followed_up {
+            // Let the outbox move the position. It stops at the first call whose follow-ups aren't committed.
             port.update_outbox(next, |_| ());
         } else {
             port.advance(next);
         }
-        if writes && let Some(position) = &port.position {
+        if stores_position && let Some(position) = &port.position {
             position
                 .write()
                 .map_err(|error| stop(&self.ports, Failure::storage(error).in_stage(self.name)))?;

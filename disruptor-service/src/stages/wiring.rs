@@ -200,12 +200,11 @@ impl<D: Declaration> Wiring<D> {
         check_scheduled_calls::<D>(&stateful.context.timers)
     }
 
-    /// Takes the fingerprint of an initial state, so that its worker can notice if the state's clones share
-    /// data. If the state can't be saved, this forbids taking snapshots by replaying the log on a clone.
+    /// Takes the fingerprint of an initial state. If the fingerprint changes later, the state's clones share
+    /// data, and replaying the log on a clone for a snapshot would change the live state.
     fn prepare_sharing_check<S: State>(&self, guard: &Guard, state: &S) -> SharingCheck {
         let Ok(saved) = guard.save(|| save_unchecked(state)).flatten() else {
-            // With shared data, a replay would change the live state. Without a fingerprint that can't be
-            // ruled out, so snapshots must clone the live state instead.
+            // Without a fingerprint, shared data can't be ruled out, so snapshots must not use a replay.
             lock(&self.ports.clone_cost).forbid_replays();
             return SharingCheck { fingerprint: None, is_watched: false };
         };

@@ -51,9 +51,10 @@ impl Site {
 
     /// Like `give_up`, for the timers.
     fn give_up_timers(&self, checkpoint: &Checkpoint, is_recovery: bool) -> io::Result<String> {
-        // In a recovery, this replica may have the most events. And with a blank checkpoint (nothing applied,
-        // no known past), its own log has all timers. In both cases, the rest of the stream stays.
-        if is_recovery || checkpoint.is_blank() {
+        // A blank checkpoint means that nothing was applied, and that the stream has no known past.
+        let has_all_timers_in_log = checkpoint.is_blank();
+        // In a recovery, the events must stay, because this replica may have the most events.
+        if is_recovery || has_all_timers_in_log {
             return self.do_without(&self.directory.join("timers"), checkpoint);
         }
         // A catch-up copies the leader's timers only into an empty stream, so the whole stream must go.
@@ -62,13 +63,13 @@ impl Site {
 
     /// Moves one part of the replica aside, and keeps the rest. Returns what was done, as `give_up` does.
     fn do_without(&self, path: &Path, checkpoint: &Checkpoint) -> io::Result<String> {
-        // First take a new id, which gives up the vote. Nothing else would show later that the part is
-        // missing. A replica with a blank checkpoint (nothing applied, no known past) keeps its id: its log
-        // brings the part back, and may have entries that a majority needs.
+        // If the checkpoint is blank, nothing was applied, so the log brings the part back. The replica then
+        // keeps its id and its log, which may have entries that a majority needs.
         if !checkpoint.is_blank() {
+            // Take a new id first, which gives up the vote. Only that shows later that a part is missing.
             self.write_checkpoint(&checkpoint.renewed())?;
         }
-        // The witness shows that the file has existed. If it stayed, the file would count as lost.
+        // A witness is a marker that a file was written. If it stayed, the file would count as lost.
         files::remove_witness(path)?;
         if !path.exists() {
             return Ok("does without it until it has caught up".to_owned());
@@ -108,9 +109,10 @@ fn plan_truncation(journal: &Path) -> io::Result<Option<Truncation>> {
     }
 }
 
-/// Whether the journal has lost its oldest events: its damage is a missing file, whose name sorts before that
-/// of the segment in which the journal would end.
+/// Whether the journal has lost its oldest events: a file is missing before the segment in which the
+/// truncated journal would end.
 fn lacks_oldest_events(truncation: &Truncation) -> bool {
     let (last_segment, _) = truncation.place();
+    // The names of the segments sort from the oldest to the newest.
     truncation.damage().is_some_and(|damage| *damage.path < *last_segment && !damage.path.exists())
 }

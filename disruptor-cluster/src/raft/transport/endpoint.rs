@@ -112,7 +112,8 @@ impl Endpoint {
         for peer in self.peers.all() {
             learned.peers.insert(peer.member.disk, peer.address.clone());
         }
-        learned.peers.retain(|_, address| !self.settings.peers.values().any(|known| known == address));
+        let is_in_settings = |address: &String| self.settings.peers.values().any(|known| known == address);
+        learned.peers.retain(|_, address| !is_in_settings(address));
         lock(&self.learned).clone_from(&learned);
         learned
     }

@@ -78,8 +78,8 @@ impl Cluster {
             // If this server has a replica whose entry is missing from the list, `settle` restores the entry.
             let slot = self.settle(name)?;
             if let Some(listed) = slot.listing() {
-                // The ids are equal if an earlier iteration has written this entry.
-                return Ok(Declared { listing: listed.clone(), is_new: listed.id == new.id });
+                let was_written_by_this_call = listed.id == new.id;
+                return Ok(Declared { listing: listed.clone(), is_new: was_written_by_this_call });
             }
             self.ensure_bootstrapped(definition, creator)?;
             self.ensure_unused(name, &slot)?;
@@ -116,7 +116,8 @@ impl Cluster {
         if self.has(name) {
             return Err(still_held(name, self.node()));
         }
-        // Other servers' replicas don't count if the list says that the pipeline was deleted.
+        // The name has no pipeline, so a slot that isn't vacant records a deletion. Other servers' replicas
+        // are then leftovers, and don't count.
         if slot.content != Content::Vacant {
             return Ok(());
         }
@@ -144,7 +145,8 @@ impl Cluster {
         let one_at_a_time = self.pipelines.lock_changes();
         if self.has_local(name) {
             let instance = self.pipelines.get(name).and_then(|local| local.instance);
-            if original.is_some_and(|original| original.is_replaced_by(instance)) {
+            let was_recreated = original.is_some_and(|original| original.is_replaced_by(instance));
+            if was_recreated {
                 return Err(Refusal::Outdated);
             }
             self.convert(name, &text, limit)?;
@@ -162,10 +164,9 @@ impl Cluster {
         loop {
             let slot = self.settle(name)?;
             let known = slot.listing().ok_or_else(Refusal::deleted_meanwhile)?;
-            // The checks below still hold at the write, because `put_listing` stores nothing if the slot has
-            // changed since it was read.
             let instance = Some(Instance::Replicated(known.id));
-            if original.is_some_and(|original| original.is_replaced_by(instance)) {
+            let was_recreated = original.is_some_and(|original| original.is_replaced_by(instance));
+            if was_recreated {
                 return Err(Refusal::Outdated);
             }
             if known.definition == text {
@@ -177,6 +178,7 @@ impl Cluster {
             if was_changed_meanwhile {
                 return Err(Refusal::Outdated);
             }
+            // This stores nothing if the slot has changed since it was read. The loop then checks again.
             if self.backend().put_listing(name, &known.changed_to(text), &slot)? {
                 return Ok(());
             }

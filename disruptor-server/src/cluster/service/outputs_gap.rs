@@ -48,14 +48,13 @@ impl Cluster {
         Some((salvage, gap))
     }
 
-    /// Whether the outputs have a gap that can probably be filled: other servers have the first and the last
-    /// of the lost outputs, or the gap has lost none. `near` is the damaged file, or empty if that is
-    /// unknown.
+    /// Whether the outputs have a gap that can probably be filled. Only the first and the last of the lost
+    /// outputs are looked up. `near` is the damaged file, or empty if that is unknown.
     pub(super) fn can_fill_outputs(&self, service: &str, near: &Path) -> bool {
         let Some((_, gap)) = self.find_outputs_gap(service, near) else { return false };
         let lost = gap.events();
-        let exists = |sequence| !self.salvage_outputs(service, sequence).is_empty();
-        lost.is_empty() || exists(lost.start) && exists(lost.end - 1)
+        let is_on_other_server = |sequence| !self.salvage_outputs(service, sequence).is_empty();
+        lost.is_empty() || (is_on_other_server(lost.start) && is_on_other_server(lost.end - 1))
     }
 
     /// Fetches the outputs that a gap has lost from other servers, and writes them into the files. Returns a

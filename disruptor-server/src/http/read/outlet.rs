@@ -59,8 +59,10 @@ impl Outlet {
     pub(super) fn wait_for_socket(&self) -> impl Future<Output = usize> + Unpin + use<> {
         let account = self.reservation.account();
         let socket = self.connection.socket().clone();
-        // This says how many times the current connections would fit into their share of the budget.
-        let headroom = account.share(Use::Connections) / account.used(Use::Connections).max(1);
+        let allowed_bytes = account.share(Use::Connections);
+        let used_bytes = account.used(Use::Connections).max(1);
+        // If all connections together use a tenth of their budget, each may queue ten times the minimum.
+        let headroom = allowed_bytes / used_bytes;
         let max_bytes = headroom.saturating_mul(MIN_SEND_BYTES).clamp(MIN_SEND_BYTES, MAX_SEND_BYTES);
         poll_fn(move |context| socket.poll_room(context, max_bytes))
     }
@@ -87,14 +89,15 @@ impl Outlet {
             self.release();
             return true;
         }
-        if self.reservation.bytes() == 0 {
+        let begins_turn = self.reservation.bytes() == 0;
+        if begins_turn {
             self.reserved_at = Instant::now();
         }
-        // If other readers are waiting for memory, release the reservation after `KEEP_TIMEOUT`, so that
-        // every reader gets a turn.
+        // While other readers wait for memory, a turn ends after `KEEP_TIMEOUT`.
         let must_yield = self.reserved_at.elapsed() >= KEEP_TIMEOUT && self.is_contended();
         let is_kept = !must_yield && self.reservation.try_resize(bytes);
         if !is_kept {
+            // `wait_for_memory` will ask for this much.
             self.wanted = bytes;
         }
         is_kept

@@ -149,8 +149,10 @@ impl Schedule {
         if !self.has_free_slot() {
             return None;
         }
-        let due = if self.next_new().is_some() { now } else { self.retries.first().map(|(due, _)| *due)? };
-        Some(due.max(self.paused_until.unwrap_or(now)))
+        let first_retry_at = self.retries.first().map(|(due, _)| *due);
+        let due = if self.next_new().is_some() { now } else { first_retry_at? };
+        let pause_end = self.paused_until.unwrap_or(now);
+        Some(due.max(pause_end))
     }
 
     /// Records the result of an event's request. A failed event gets a retry or becomes a dead letter, and a
@@ -166,6 +168,7 @@ impl Schedule {
             }
             Err(unsent) => {
                 if unsent.failure.blames_event() {
+                    // This failure doesn't point to an outage, so the stage stops probing.
                     self.is_probing = false;
                 } else {
                     self.pause_if_needed(sequence, &unsent.failure, now);
@@ -210,9 +213,10 @@ impl Schedule {
         if is_first_failure {
             return true;
         }
-        // A repeated failure counts only while the stage probes, and other events are failing too. If other
-        // events have succeeded since, or only this one fails, other keys may still work.
-        self.is_probing && self.failing.len() > 1
+        // This event has failed before. Other keys may still work if it is the only one that fails, or if
+        // another event has got through, which ends the probing.
+        let are_others_failing = self.failing.len() > 1;
+        self.is_probing && are_others_failing
     }
 
     fn pause_at_least_until(&mut self, until: Instant) {

@@ -34,8 +34,9 @@ impl<R> Inner<R> {
     fn changes_end(&self) -> Sequence {
         let after_last_call = self.last.as_ref().map_or(0, kept_end);
         let after_other_changes = self.last_change.as_ref().map_or(0, kept_end);
-        // `end_before_loss` stands in for a lost call whose receipt was removed from `last`.
-        after_last_call.max(after_other_changes).max(self.end_before_loss)
+        // `take_lost_receipt` removes a lost call from `last`, and leaves its `kept_end` here.
+        let for_lost_call = self.end_before_loss;
+        after_last_call.max(after_other_changes).max(for_lost_call)
     }
 
     /// Fails with `Busy` while a backup keeps the entries of channels out of the log.
@@ -81,9 +82,10 @@ impl<R> Gate<R> {
         lock(&self.inner).changes_end()
     }
 
-    /// Writes scheduled calls, of which the first was due at `due`. The calls were chosen from the states
-    /// after the entries below `next`. Fails with [`CallError::Busy`] if a later entry can change a state,
-    /// because that entry may cancel the calls.
+    /// Writes scheduled calls, of which the first was due at `due`.
+    ///
+    /// The calls were chosen when the stages had handled the entries below `next`. A later entry that can
+    /// change a state may cancel them, so this fails with [`CallError::Busy`] if there is one.
     pub(crate) fn append_scheduled(
         &self,
         calls: &[OwnCall],
@@ -107,9 +109,10 @@ impl<R> Gate<R> {
         arrived: Instant,
     ) -> Result<Receipt, CallError> {
         let mut inner = lock(&self.inner);
-        // Scheduled calls that were due by the time `arrived` go first. But a service that is stopping fires
-        // no more timers, so then there is nothing to wait for.
-        if inner.accepts_calls && inner.is_overtaking(Some(arrived), self.processed()) {
+        // A service that is stopping accepts no calls, and fires no more timers either.
+        let fires_timers = inner.accepts_calls;
+        // Scheduled calls that were due by the time `arrived` go first.
+        if fires_timers && inner.is_overtaking(Some(arrived), self.processed()) {
             return Err(CallError::Busy);
         }
         inner.publish_own(calls)
@@ -177,6 +180,7 @@ impl<R> Gate<R> {
         }
         let mut entries = Vec::new();
         for (entry, caller) in closes {
+            // Every entry is a `Close`. `Open` is only here to make the pattern complete.
             let (SessionEntry::Close { client, .. } | SessionEntry::Open { client }) = entry;
             // End the connection first, so that none of its calls follows the closing entry.
             if let Some(mailbox) = inner.connections.remove(client) {

@@ -179,8 +179,8 @@ impl<D: Declaration> Run<D> {
             ports.fail(outputs::unavailable("its disk failed"));
         }
         let stopped = self.handle.monitor.failure();
-        // Receive messages after checking the ring. A stage in another process sends its failure before it
-        // stops the ring, so that failure is then available.
+        // A stage in another process first sends its failure, and then stops the ring. So receive after the
+        // check above, or this could see the stop and miss its reason.
         ports.receive();
         if let Some(stopped) = stopped
             && ports.error().is_none()
@@ -189,16 +189,16 @@ impl<D: Declaration> Run<D> {
         }
     }
 
-    /// Describes why a stage has stopped the ring without recording a failure.
+    /// Describes why a stage has stopped the ring without recording a failure. There are three causes: an
+    /// effect has returned an error, a stage's process has died, or a hook has panicked.
     fn explain(&self, stopped: &disruptor_pipeline::Failure) -> Failure {
-        // The handlers' wrappers record all failures but three. The first is an effect's error.
         if let Some(error) = self.take_effect_error(stopped.stage())
             && !stopped.is_panic()
         {
             return error;
         }
-        // The others are a dead process, and a panic in a hook, which counts as a failed effect.
         let has_process_died = self.handle.ports.peers.get().is_some_and(|peers| peers.is_death(stopped));
+        // A panic in a hook counts as a failed effect.
         let kind = if has_process_died { FailureKind::Process } else { FailureKind::Effect };
         Failure::new(kind, stopped.cause()).in_stage(stopped.stage())
     }

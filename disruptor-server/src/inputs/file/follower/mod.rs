@@ -208,6 +208,7 @@ impl Follower {
     /// were stored. Their ids in the stream tell where they come from.
     fn recover(&mut self, stream: &Stream) -> Result<(), ConsumeError> {
         if self.is_first {
+            // An input that has never scanned has published nothing.
             return Ok(());
         }
         let mut consumer = stream.consumer(Start::At(self.known.sequence));
@@ -216,6 +217,7 @@ impl Follower {
             let event = match consumer.try_next() {
                 Ok(Some(event)) => event,
                 Ok(None) => break,
+                // Retention has removed these events, so go on with the oldest one that is left.
                 Err(ConsumeError::Gone { first, .. }) => {
                     consumer.seek(Start::At(first))?;
                     continue;
@@ -240,7 +242,9 @@ impl Follower {
         self.stored.elapsed() >= STORE_INTERVAL * intervals as u32
     }
 
+    /// Stores the positions, with the sequence from which `recover` must read the stream after a restart.
     fn store(&mut self) -> Result<(), Stop> {
+        // The feed's sequence is 0 until it has published an event, hence the `max`.
         self.known.sequence = self.known.sequence.max(self.feed.next_sequence());
         self.positions.store(&self.known, &self.feed.progress)?;
         self.stored = Instant::now();
@@ -307,8 +311,9 @@ impl Follower {
 
     /// Stores the positions at the end of a pass, if they have advanced and a store is due.
     fn store_if_due(&mut self) -> Result<(), Stop> {
-        // Neither a file's new error nor `disruptor run` waits for the interval.
-        let is_urgent = self.is_store_due || self.is_local;
+        let has_new_file_error = self.is_store_due;
+        // `is_local` means `disruptor run`, which stores after every pass that has advanced.
+        let is_urgent = has_new_file_error || self.is_local;
         self.is_store_due = false;
         if self.has_advanced && (is_urgent || self.has_store_interval_passed()) {
             self.store()?;
@@ -329,20 +334,20 @@ impl Follower {
     /// Closes the files that were followed `before` the scan, and are now gone, in another inode or
     /// rewritten. Warns of those that were truncated.
     fn close_changed_files(&mut self, before: &mut AllKnown, scan: &Scan) -> Result<(), Stop> {
-        let listed = LazyCell::new(|| listed_inodes(scan));
+        let existing_inodes = LazyCell::new(|| listed_inodes(scan));
         for at in 0..self.known.files.len() {
-            let Known { number, id, is_gone, .. } = self.known.files[at];
+            let Known { number, id: inode, is_gone, .. } = self.known.files[at];
             let Some(earlier) = before.get(number).filter(|file| is_followed(file)) else { continue };
             // A known file stands for its content, which may move to another inode, as when it is copied.
-            let has_left_inode = is_gone || id != earlier.id;
-            if has_left_inode && listed.contains(&earlier.id) {
+            let has_left_inode = is_gone || inode != earlier.id;
+            if has_left_inode && existing_inodes.contains(&earlier.id) {
                 // The old inode is still there, but no longer has the content.
                 self.warn_of_truncation(&earlier.name);
             }
             if is_gone {
                 self.close_gone_file(at, &earlier.name)?;
             } else if has_left_inode || scan.matches.rewritten.contains(&number) {
-                // The next read begins a new tail.
+                // Forget the open file and its buffer. The next read begins at the stored position.
                 self.tails.remove(&number);
             }
         }
@@ -384,8 +389,10 @@ impl Follower {
     /// Reports the lines of a gone file that weren't read, or that may have been added unnoticed.
     fn report_lost_lines(&self, known: &Known, name: &str) {
         let progress = &self.feed.progress;
-        let was_live = self.selector.single_file().is_some_and(|path| path.ends_with(name));
-        let may_have_grown_unseen = was_live && self.unseen.contains(&known.number);
+        // The file at the input's own path could still grow, unlike a rotated one. If no scan of this run
+        // has found it, nobody knows how long it became.
+        let was_at_input_path = self.selector.single_file().is_some_and(|path| path.ends_with(name));
+        let may_have_grown_unseen = was_at_input_path && self.unseen.contains(&known.number);
         if !known.is_read() {
             progress.skip(format!("{name} disappeared before it was read to its end"));
         } else if may_have_grown_unseen {
