@@ -65,6 +65,7 @@ impl Config {
         let keys: BTreeMap<String, IgnoredAny> = document.get()?;
         let has = |key: &str| keys.contains_key(key);
         let has_server_tables = ["server", "allow", "defaults"].into_iter().any(has);
+        // Only a pipeline's definition has a `name` at the top.
         let is_configuration = has("pipelines") || (has_server_tables && !has("name"));
         if is_configuration {
             let config = Self::read(document.clone(), kinds)?;

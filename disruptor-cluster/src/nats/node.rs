@@ -142,6 +142,7 @@ impl Node {
 
     /// Updates the published status, and logs a change of role or leader.
     pub(super) fn publish_status(&mut self, is_available: bool, change: impl FnOnce(&mut Status)) {
+        // Show that this node's thread doesn't hang.
         *lock(&self.renewed) = Instant::now();
         self.status_publisher.publish_damage(self.healing.damage().as_ref());
         for line in self.status_publisher.publish_status(is_available, change) {
@@ -149,9 +150,10 @@ impl Node {
         }
     }
 
-    /// Publishes this replica's history to other replicas, and the voters to operators. `end` is the sequence
-    /// after its last event, and `is_attached` says whether the log continues its history. Returns the
-    /// response that polls get from now on.
+    /// Updates and returns this replica's `Standing`, its response to other replicas' polls. Also publishes
+    /// the voters to operators.
+    ///
+    /// `end` is the sequence after its last event. `is_attached` says whether the log continues its history.
     pub(super) fn show(&mut self, checkpoint: &NatsCheckpoint, end: Sequence, is_attached: bool) -> Standing {
         let standing = Standing {
             node: self.own_name().to_owned(),
@@ -185,8 +187,8 @@ impl Node {
         });
     }
 
-    /// Returns the voters of the current term. This node is left out if the vote of its name still belongs to
-    /// a disk that it has lost.
+    /// Returns the voters of the current term. A vote belongs to a disk, so this node is left out if it has
+    /// lost the disk with which it became a voter.
     fn voters_to_show(&self, checkpoint: &NatsCheckpoint) -> Roster {
         let voters = checkpoint.term.as_ref().map(|term| term.voters.clone()).unwrap_or_default();
         let this_disk_votes = voters.has(self.own_name(), Some(checkpoint.instance));
@@ -292,7 +294,8 @@ impl Node {
     /// Reports a problem, and waits before the retry, unless a command arrives first. Returns whether the
     /// node should stop, because it was told to, or because its deadline for leaving has passed.
     pub(super) async fn pause(&mut self, problem: &Error) -> bool {
-        self.publish_status(false, |status| status.problem = Some(problem.to_string()));
+        let is_available = false;
+        self.publish_status(is_available, |status| status.problem = Some(problem.to_string()));
         self.expire_resolving();
         let command = tokio::time::timeout(RETRY_DELAY, self.commands.recv()).await;
         let is_told_to_stop = command.is_ok_and(|command| self.handle_command(command));

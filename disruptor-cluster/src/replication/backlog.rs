@@ -30,17 +30,14 @@ impl Backlog {
         Self { dead_letters, ..Self::default() }
     }
 
-    /// Queues new changes as updates of at most about `size` bytes. `keep` is the log's retention in bytes.
-    ///
-    /// It reads the states, the positions and the dead letters in this order, and queues them in the opposite
-    /// order. Each later read covers at least as many events as the earlier ones.
+    /// Queues new changes as updates of at most about `size` bytes: first the removals and the dead letters,
+    /// then the positions, and then the states. `keep` is the log's retention in bytes.
     pub(crate) fn gather(&mut self, source: &mut Source, size: usize, keep: u64) -> Result<(), Error> {
         self.add_removals(source);
         // The states are read before the positions, so that no state in the log is ahead of its position.
         let states = source.new_states()?;
-        // Don't clamp the positions to the events that are already in the log, because a consumer's outcome
-        // counts are valid only for its exact position. Instead, the update waits in the queue until the log
-        // has caught up.
+        // The positions get no limit, because a consumer's counts are valid only for its exact position.
+        // `take` holds back a position that is ahead of the log's events.
         let progress = source.progress(Sequence::MAX, usize::MAX);
         // The dead letters are read after the positions, so that no position passes an event whose dead
         // letter isn't in the log yet. A later leader won't handle that event again.
@@ -64,17 +61,19 @@ impl Backlog {
             return Ok(());
         }
         let has_more_letters = self.add_letters(source, size)?;
-        self.after_letters = has_more_letters.then(VecDeque::new);
+        self.after_letters = if has_more_letters { Some(VecDeque::new()) } else { None };
         Ok(())
     }
 
     /// Queues the next page of dead letters, once the previous page has been sent.
     pub(crate) fn refill(&mut self, source: &Source, size: usize) -> Result<(), Error> {
-        if self.after_letters.is_none() || !self.updates.is_empty() {
+        let has_unread_letters = self.after_letters.is_some();
+        if !has_unread_letters || !self.updates.is_empty() {
             return Ok(());
         }
         let has_more_letters = self.add_letters(source, size)?;
         if !has_more_letters {
+            // That was the last page, so the updates that have waited for the dead letters may follow.
             self.updates.extend(self.after_letters.take().into_iter().flatten());
         }
         Ok(())
@@ -98,8 +97,8 @@ impl Backlog {
         Ok(page.has_more)
     }
 
-    /// Queues the positions, and then the states that fit into a log that retains `keep` bytes. The other
-    /// states are noted in `too_large`.
+    /// Queues the positions, and then the states. A state may take a quarter of the `keep` bytes that the log
+    /// retains. A larger one is only noted in `too_large`, unless clients wait for it.
     fn add_consumers(&mut self, progress: Vec<Progress>, states: Vec<SavedState>, size: usize, keep: u64) {
         let max_state_bytes = keep / 4;
         self.note_too_large(&states, max_state_bytes);
@@ -125,12 +124,15 @@ impl Backlog {
         if !self.too_large.is_empty() {
             progress.retain(|it| !it.consumer.starts_with(HOLD_PREFIX));
         }
-        self.add_progress(progress.into_iter().flat_map(|it| it.split(size / 2)).collect(), size);
+        // `split` limits only the outcomes, and only roughly. Half of `size` leaves room for the rest.
+        let parts = progress.into_iter().flat_map(|it| it.split(size / 2));
+        self.add_progress(parts.collect(), size);
     }
 
     /// Queues the states that may be sent, in chunks of at most `size` bytes.
     fn add_states(&mut self, states: Vec<SavedState>, size: usize, max_state_bytes: u64) {
-        // The log rejects a record that exceeds its retention, so `max_state_bytes` limits a chunk too.
+        // A state that clients wait for may exceed `max_state_bytes`. Its chunks must not, because the log
+        // rejects a record that is larger than its retention.
         let max_chunk_bytes = usize::try_from(max_state_bytes).unwrap_or(size).max(1);
         let chunk_bytes = size.min(max_chunk_bytes);
         for state in states.into_iter().filter(|state| may_send(state, max_state_bytes)) {

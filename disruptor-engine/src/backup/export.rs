@@ -96,8 +96,9 @@ impl State {
     fn load_state(&self, named: &Named) -> Result<Option<SavedState>, Error> {
         let Some((next, bytes)) = group::saved::load(&self.core.consumers, named)? else { return Ok(None) };
         let committed = self.core.signal.committed();
-        // Only a group or a note may be ahead of the committed events. A note has no position.
-        if next > committed && !named.is_group() && named.position().is_some() {
+        let is_note = || named.position().is_none();
+        // Only a group or a note may be ahead of the committed events.
+        if next > committed && !named.is_group() && !is_note() {
             let reason = "it includes events that the stream hasn't committed";
             return Err(Error::Damaged { path: named.snapshot_path(), reason });
         }
@@ -131,11 +132,13 @@ impl State {
     /// Returns the highest position that a consumer may have in the copy, or `None` for a group whose state
     /// the copy lacks.
     fn max_position(&self, named: &Named) -> Option<Sequence> {
-        // A group's position, or one named with `HOLD_PREFIX`, only protects events from retention. It may
-        // have advanced since the states were read, but the copied states still need their events.
+        // The positions of groups and holds only protect events from retention. They may have advanced since
+        // the states were read, so they are limited, to keep the events that the copied states need.
         if named.is_group() {
+            // This is the first event that the group's copied state needs.
             self.groups.get(&named.name).copied()
         } else if named.name.starts_with(HOLD_PREFIX) {
+            // This keeps every event.
             Some(self.first)
         } else {
             Some(Sequence::MAX)
@@ -153,7 +156,8 @@ impl Iterator for State {
 
 /// Sorts consumers so that each comes before its upstream consumers.
 fn downstream_first(mut remaining: Vec<Arc<Named>>) -> Vec<Arc<Named>> {
-    // Consumers that aren't running come first, because they may be downstream of any running one.
+    // A consumer that isn't running may be downstream of any running one, so it must come first. `is_read`
+    // is true for the running ones, and false sorts first.
     remaining.sort_by_cached_key(|named| named.is_read());
     let mut sorted = Vec::new();
     // Each round takes the consumers that aren't upstream of any remaining one.
@@ -214,15 +218,18 @@ impl Events {
 }
 
 impl Stream {
-    /// Returns the sequence below which retention has removed the events. This is less than the [first
-    /// sequence](Self::first_sequence) if something other than retention has removed the events in between.
+    /// Returns the sequence below which retention has removed the events.
+    ///
+    /// If it is less than the [first sequence](Self::first_sequence), something other than retention has
+    /// removed the events in between.
     ///
     /// # Errors
     /// Fails like [`first_sequence`](Self::first_sequence).
     pub fn expired_sequence(&self) -> Result<Sequence, Error> {
         let expired_in_journal = self.core().tail().expired_sequence()?;
         // With shared retention, the journal may still have events that the leader has let expire.
-        Ok(expired_in_journal.max(self.core().first_visible()))
+        let expired_on_leader = self.core().first_visible();
+        Ok(expired_in_journal.max(expired_on_leader))
     }
 
     /// Returns the number of dead letters. Unlike [`dead_letters`](Self::dead_letters), this never creates

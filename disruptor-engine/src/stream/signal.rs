@@ -54,13 +54,13 @@ struct Registration {
 }
 
 impl Commits {
-    /// Makes the commit of `sequence` wake a task. `last` is the task's last registration, which is renewed
-    /// unless it still holds.
+    /// Adds a task to `waiting`, so that the commit of `sequence` wakes it. `last` remembers the task's
+    /// entry, so that a repeated poll doesn't add it twice.
     #[inline]
     fn register(&mut self, sequence: Sequence, waker: &Waker, last: &mut Option<Registration>) {
-        // `Signal::wake` removes all entries, and begins a new round.
-        let still_holds = last.as_ref().is_some_and(|it| it.round == self.round && it.waker.will_wake(waker));
-        if !still_holds {
+        // An entry from an earlier round is gone, because `Signal::wake` has emptied `waiting` since.
+        let is_waiting = last.as_ref().is_some_and(|it| it.round == self.round && it.waker.will_wake(waker));
+        if !is_waiting {
             self.waiting.push((sequence, waker.clone()));
             *last = Some(Registration { round: self.round, waker: waker.clone() });
         }
@@ -104,8 +104,8 @@ impl Signal {
     /// Each failure ends an epoch, so `epoch` is the number of earlier failures.
     pub(crate) fn record_loss(&self, epoch: usize, next: Sequence) {
         let mut losses = lock(&self.losses);
-        // Replace any earlier entry for this epoch. There is one if the journal was reopened but then failed
-        // again before it had a queue.
+        // `losses` has one entry for each epoch. This epoch has one already if the journal has failed again
+        // while it was being reopened. The new entry then replaces it.
         losses.truncate(epoch);
         assert_eq!(losses.len(), epoch, "an epoch begins only once the loss of the one before is recorded");
         losses.push(next);

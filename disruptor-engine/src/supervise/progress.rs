@@ -128,9 +128,11 @@ impl Progress {
     /// Records that the batch has ended, and that no event is being handled.
     #[inline]
     pub(crate) fn end_batch(&self) {
-        // Use the batch's start time instead of reading the clock again, which would slow down a busy stream.
+        // The batch's start time stands in for its end, because reading the clock again would slow down a
+        // busy stream.
         self.batch_ended.store(self.batch_began.load(Ordering::Relaxed), Ordering::Relaxed);
-        self.message.store(-1, Ordering::Relaxed);
+        let no_event = -1;
+        self.message.store(no_event, Ordering::Relaxed);
     }
 
     /// Adds to the counts of the events that were passed on (`handled`), and of those that the task itself

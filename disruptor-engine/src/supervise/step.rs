@@ -239,12 +239,14 @@ impl<T: Task> Supervisor<T> {
     fn failed_event(&self, batch: &Batch) -> Sequence {
         let has_read_events = self.consumer.next > batch.begin;
         if has_read_events {
+            // It has failed at the last event that it has read.
             return self.consumer.next - 1;
         }
         if !self.is_started() {
-            // Every position is past this one, so a successful start ends the halt.
+            // Every position is past -1, so a successful start is enough to end the halt.
             return -1;
         }
+        // The batch has failed before it has read its first event.
         self.consumer.next
     }
 
@@ -255,6 +257,7 @@ impl<T: Task> Supervisor<T> {
         }
         // If the failed batch has changed the state, a retry without a restart would apply its events twice.
         let is_stateful = self.has_state == Some(true);
+        // An event that has failed with `Attempt` isn't counted in `taken`, but may be applied in part.
         let may_have_changed = batch.taken > 0 || matches!(failure.cause(), Failure::Attempt(_));
         is_stateful && may_have_changed
     }
@@ -292,7 +295,8 @@ impl<T: Task> Supervisor<T> {
         }
     }
 
-    /// Makes the event a dead letter if possible, and adjusts the `usual` reaction to its failure.
+    /// Makes the event a dead letter, so that the task goes on without a backoff. If that isn't possible, the
+    /// `usual` reaction to the failure gets the reason, and in a replay the task halts.
     fn give_up(&mut self, sequence: Sequence, usual: Reaction) -> Reaction {
         let is_replay = sequence < self.handled.position;
         if is_replay {

@@ -72,9 +72,12 @@ impl Cluster {
 
     /// Lets pipelines, services and stages reach the other servers.
     fn connect_pipelines(self: &Arc<Self>) {
+        // For creating and changing replicated pipelines.
         self.pipelines.join(Arc::<Self>::downgrade(self));
+        // For messages to services that other servers lead.
         let connected = self.pipelines.kinds().services.connect(Some(service::relay(self)));
         connected.expect("the server has checked its services");
+        // For stages that publish to pipelines that other servers lead.
         self.pipelines.kinds().relay_through(Box::new(Arc::downgrade(self)));
     }
 
@@ -94,8 +97,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Corrects the recorded reason why each replica isn't open. Before the cluster started, `find_replicas`
-    /// recorded that it lacks a cluster.
+    /// Records why each replica isn't open yet. This replaces the reason that `find_replicas` has recorded
+    /// before the cluster started, which is that the server has no cluster.
     fn explain_unopened_replicas(&self, records: &BTreeMap<String, Record>) {
         for name in self.pipelines.failures().into_keys() {
             if is_replica(&self.pipelines.directory().join(&name)) {
@@ -112,8 +115,8 @@ impl Cluster {
         let mut balancer = Balancer::new();
         self.repeat("cluster-gossip", move |cluster| {
             balancer.turn(cluster);
-            // Keep this pause short, because each plan of the balancer needs the roles that were gossiped
-            // after the previous plan.
+            // `settled_rest` grows with the number of replicas. Cap it, because the balancer can't make its
+            // next plan until the new roles have been gossiped.
             thread::sleep(cluster.settled_rest().min(3 * INTERVAL));
         })?;
         let mut probe = Arc::clone(&self.disk).prober(self.pipelines.directory());

@@ -22,16 +22,17 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 pub(super) async fn confirm_lead(app: &App, name: &str) -> Result<(), ApiError> {
     let Some(cluster) = app.cluster.as_ref().filter(|it| it.is_raft() && it.has(name)) else { return Ok(()) };
     // Ask the cluster, because a leader that was cut off or paused may not know yet that it was replaced.
-    let last = cluster.read_index(name).await.map_err(|error| ApiError::later(error.to_string()))?;
+    let last_committed =
+        cluster.read_index(name).await.map_err(|error| ApiError::later(error.to_string()))?;
     let hosted = find(app, name)?;
-    wait_for_commit(hosted.pipeline.stream(), || last + 1).await
+    wait_for_commit(hosted.pipeline.stream(), || last_committed + 1).await
 }
 
-/// Makes sure that this server lacks no event that a later leader has added to a pipeline. On Raft,
-/// [`confirm_lead`] waits for such events. On NATS, this fails unless the log there shows that no other
-/// server has taken over.
+/// Makes sure that this server has a pipeline's newest events, which a later leader may have added. Only then
+/// does a missing event prove to a client that the pipeline was replaced.
 ///
-/// Call this before telling a client that its pipeline was replaced because it lacks an event.
+/// On Raft, [`confirm_lead`] waits for those events. On NATS, this fails if another server may have taken
+/// over.
 pub(super) async fn confirm_end(app: &App, name: &str) -> Result<(), ApiError> {
     let nats_cluster = app.cluster.as_ref().filter(|it| !it.is_raft() && it.has(name));
     let Some(cluster) = nats_cluster else { return confirm_lead(app, name).await };

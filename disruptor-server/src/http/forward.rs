@@ -152,7 +152,7 @@ fn service_in_charge(served_by: ServedBy, app: &App, pipeline: &str) -> Option<S
 fn can_redirect(served_by: ServedBy, is_read: bool, headers: &HeaderMap) -> bool {
     match served_by {
         ServedBy::Any | ServedBy::Leader | ServedBy::LeaderIfAny => true,
-        // A browser shows itself by this header.
+        // A browser, which sends `Origin`, can't follow the redirect of a WebSocket.
         ServedBy::Connection => !headers.contains_key(ORIGIN),
         ServedBy::Stages => !is_read,
         ServedBy::StagesWithoutRedirect => false,
@@ -258,6 +258,8 @@ impl Leader {
             .map_err(|detail| ApiError::later(detail).help("set `server.cluster.ca_file` to a PEM file"))?;
         let sent = pool.request(request);
         let leader = Arc::new(self);
+        // This completes when the leader is no longer worth waiting for. That ends the wait for the head, and
+        // later the body or the relay.
         let mut abandoned: BoxFuture<'static, &'static str> =
             Box::pin(Arc::clone(&leader).abandoned(Arc::clone(app)));
         let outcome = wait_for_response(sent, &node, &mut abandoned).await;
@@ -429,7 +431,9 @@ async fn pass_back(
     let status = response.status();
     let headers = select_headers(response.headers(), &RESPONSE_HEADERS);
     let body = response.into_body();
-    let body = if body.size_hint().exact().is_some() {
+    let has_known_length = body.size_hint().exact().is_some();
+    let body = if has_known_length {
+        // Read it whole, so that the client gets an error status if the leader fails midway.
         let whole = tokio::select! {
             biased;
             whole = body.collect() => whole.map_err(|error| unanswered(&node, &cause(&error)))?,

@@ -73,8 +73,8 @@ pub(super) fn read_config(builder: &Builder) -> Result<(Config, StageKinds), Err
     Ok((config, kinds))
 }
 
-/// Lets the builder's cluster settings override the file's. Fails if the builder needs a cluster, but neither
-/// the builder's peers nor the file define one.
+/// Lets the builder's cluster settings override the file's. Fails if `--node` was given without a cluster:
+/// without `--cluster`, peers, or a cluster in the file.
 fn with_cluster_settings(mut config: Config, builder: &Builder) -> Result<Config, Error> {
     let has_peers = builder.cluster_options.peers.is_some();
     if builder.needs_cluster && !has_peers && config.server.cluster.is_none() {
@@ -83,6 +83,7 @@ fn with_cluster_settings(mut config: Config, builder: &Builder) -> Result<Config
             vec![problem.help("add `--peers`, or `server.cluster.peers` in the configuration")].into()
         );
     }
+    // Peers alone make a cluster too.
     if builder.cluster.is_some() || has_peers {
         let overrides = builder.cluster.clone().unwrap_or_default();
         config.server.cluster = Some(overrides.or(config.server.cluster.unwrap_or_default()));
@@ -107,6 +108,7 @@ fn add_access(config: &mut Config, builder: &Builder) -> Result<(), Error> {
 /// with its name is already defined.
 fn add_pipelines(config: &mut Config, builder: &Builder, kinds: &StageKinds) -> Result<(), Error> {
     config.pipelines.extend(builder.pipelines.iter().cloned());
+    // On a server with peers, the streams are replicated.
     let consistency = if config.cluster_options.peers.is_some() { Some(Consistency::Quorum) } else { None };
     for name in &builder.streams {
         if config.pipelines.iter().all(|defined| defined.name != *name) {

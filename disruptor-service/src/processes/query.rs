@@ -72,7 +72,7 @@ pub(super) fn queue(
     name: &str,
     query: Vec<u8>,
 ) {
-    let Some(&(_, run)) = config.queries.iter().find(|(known, _)| known == name) else {
+    let Some(&(_, run_query)) = config.queries.iter().find(|(known, _)| known == name) else {
         let reason = format!("the state's process doesn't know this query: add `.answers::<{name}>()` there");
         return uplink.tell(ports, &Up::Answer { id, outcome: Err(QueryError::Invalid(reason)) }, &[]);
     };
@@ -81,11 +81,12 @@ pub(super) fn queue(
     let weak_ports = Arc::downgrade(ports);
     ports.workers[worker].desk.push(Box::new(move |state, sequence| {
         let Some(ports) = weak_ports.upgrade() else { return };
-        match run(state, &query) {
+        match run_query(state, &query) {
             Ok(result) => uplink.tell(&ports, &Up::Answer { id, outcome: Ok(sequence) }, &result),
             Err(error) => uplink.tell(&ports, &Up::Answer { id, outcome: Err(error) }, &[]),
         }
     }));
+    // Run the query now if the worker is between two batches.
     ports.workers[worker].desk.serve();
 }
 

@@ -52,7 +52,8 @@ impl Returns {
     /// the wait has expired, or if that leader's server is no longer connected.
     pub(crate) fn awaited(&self, endpoint: &Endpoint, key: &Key) -> Option<Returning> {
         let returning = *lock(&self.0).get(key)?;
-        let is_here = returning.disk == endpoint.identity.id() || endpoint.peers.get(returning.disk).is_ok();
-        (is_here && Instant::now() < returning.until).then_some(returning)
+        let is_this_node = returning.disk == endpoint.identity.id();
+        let is_reachable = is_this_node || endpoint.peers.get(returning.disk).is_ok();
+        if is_reachable && Instant::now() < returning.until { Some(returning) } else { None }
     }
 }

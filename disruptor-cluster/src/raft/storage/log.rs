@@ -204,7 +204,8 @@ impl State {
     /// Returns the sequence from which a restart must read the `Wal`, given a checkpoint that covers the
     /// entries up to `applied`. Forgets the writes before that sequence.
     pub(crate) fn first_needed_record(&mut self, applied: Option<Id>) -> Sequence {
-        while self.writes.front().is_some_and(|write| write.highest_index < next_index(applied)) {
+        let is_covered = |write: &Written| write.highest_index < next_index(applied);
+        while self.writes.front().is_some_and(is_covered) {
             self.writes.pop_front();
         }
         self.writes.front().map_or(self.end, |write| write.first_record)
@@ -238,7 +239,7 @@ impl State {
     fn measure_write_time(&mut self) {
         let now = Instant::now();
         self.write_time = self.writing_since.map(|since| now - since);
-        // The job may go on with another write, and clears this field only when it ends.
+        // The job's next write, if any, is timed from now. `write_all` clears this when the job ends.
         self.writing_since = Some(now);
     }
 
@@ -360,7 +361,8 @@ impl Log {
     /// one job runs at a time, so that votes and entries reach the disk in order.
     fn submit(&self, mut state: MutexGuard<'_, State>, callback: Callback) {
         state.callbacks.push(callback);
-        if state.writing_since.is_none() {
+        let is_job_running = state.writing_since.is_some();
+        if !is_job_running {
             state.writing_since = Some(Instant::now());
             drop(state);
             let log = self.clone();
@@ -381,6 +383,7 @@ impl Log {
             self.write_and_report(&write, callbacks, runtime);
             state = self.state();
         }
+        // This job ends, so the next `submit` must start another.
         state.writing_since = None;
     }
 
@@ -439,6 +442,8 @@ impl RaftLogReader<Types> for Log {
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         let state = self.state();
         let mut entries = state.entries.range(state.offset_of(start)..).peekable();
+        // `bytes_before` is a running total, so this takes the entries that begin within `MAX_APPEND_BYTES`
+        // of the first one. The first one is taken whatever its size.
         let start_bytes = entries.peek().map_or(0, |first| first.bytes_before);
         let fitting = entries
             .take_while(|held| held.entry.log_id.index < end)

@@ -33,7 +33,13 @@ impl Roster {
     /// Whether the replica with this node name and instance is a voter. If the instance is unknown to the
     /// caller or to the roster, the name alone decides.
     pub(crate) fn has(&self, node: &str, instance: Option<u64>) -> bool {
-        self.has_name(node) && self.instances.get(node).zip(instance).is_none_or(|(known, it)| *known == it)
+        if !self.has_name(node) {
+            return false;
+        }
+        match (self.instances.get(node), instance) {
+            (Some(recorded), Some(given)) => *recorded == given,
+            _ => true,
+        }
     }
 
     /// Whether the roster has this node's name and, if `instance` is given, that instance too. Unlike `has`,
@@ -57,8 +63,9 @@ impl Roster {
     /// Returns the name under which this replica became a voter, if its node has another name now. A copy of
     /// a voter's directory has the same instance, so this can't tell a renamed voter from its clone.
     pub(crate) fn former_name(&self, node: &str, instance: Option<u64>) -> Option<&str> {
-        let (voter, _) = self.instances.iter().find(|(_, known)| Some(**known) == instance)?;
-        if self.has(node, instance) { None } else { Some(voter.as_str()) }
+        let (recorded_name, _) = self.instances.iter().find(|(_, known)| Some(**known) == instance)?;
+        let votes_under_current_name = self.has(node, instance);
+        if votes_under_current_name { None } else { Some(recorded_name.as_str()) }
     }
 
     /// Returns the roster with the voters renamed. Every vote stays with its replica. `current` maps a name

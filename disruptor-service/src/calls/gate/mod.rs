@@ -131,8 +131,8 @@ impl<R> Inner<R> {
         Ok(receipt)
     }
 
-    /// Returns true if a call must wait for a scheduled call that was already due at the time `arrived`.
-    /// `None` means that the call has arrived just now.
+    /// Whether a call would overtake a scheduled call that was already due at the time `arrived`, and so
+    /// must wait. `None` means that the call has arrived just now.
     #[inline]
     fn is_overtaking(&mut self, arrived: Option<Instant>, processed: Sequence) -> bool {
         self.forget_finished_scheduled(processed);
@@ -156,13 +156,15 @@ impl<R> Inner<R> {
         }
     }
 
-    /// Returns true if a disk failure has lost the last call, or the entry for which the last new connection
-    /// has waited. It removes the first lost receipt that it finds, so that each is reported only once.
+    /// Removes one receipt whose entry a disk failure has lost, so that each loss is reported only once.
+    /// Returns whether there was one.
     fn take_lost_receipt(&mut self) -> bool {
         if let Some(lost_call) = self.last.take_if(|last| last.is_lost()) {
+            // `changes_end` uses `last`, so keep what it needs from this receipt.
             self.end_before_loss = kept_end(&lost_call);
             return true;
         }
+        // A new connection waits for an entry too. `fence` is the receipt of the latest such entry.
         let lost_for_connection = self.fence.take_if(|fence| fence.is_lost());
         lost_for_connection.is_some()
     }
@@ -330,6 +332,7 @@ impl<R> Future for Changed<R> {
         if Pin::new(&mut self.listener).poll(context).is_ready() {
             return Poll::Ready(());
         }
+        // While the log is full, the wait also ends after the retry interval, even without a change.
         if self.delay.is_none() {
             self.delay = self.gate.retry_interval().map(Delay::new);
         }
