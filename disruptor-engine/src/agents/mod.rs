@@ -311,7 +311,7 @@ impl<M: MessageType> fmt::Debug for Engine<M> {
 impl<M: MessageType> Drop for Engine<M> {
     fn drop(&mut self) {
         // An agent that was told to stop, but is still busy, must not write once the engine is gone. Revoking
-        // the fence makes its writes fail.
+        // the fence makes its writes fail once the stream is closed.
         let has_outlived_stop =
             |agent: &Arc<Shared>| agent.stops() && agent.progress.state() != AgentState::Stopped;
         if let Backend::Durable(stream, _) = &self.backend
