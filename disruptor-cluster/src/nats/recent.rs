@@ -59,15 +59,15 @@ impl Recent {
         Ok(Self { cache, _listener: Task(listener) })
     }
 
-    /// Returns the records after the one with the checksum `from`, up to and including the one with the
-    /// checksum `to`, or `None` unless all `count` of them are cached. The record `to` and all before it
-    /// leave the cache.
+    /// Returns the `count` records after `from`, which end with `to`, or `None` if any is missing. `from` and
+    /// `to` are checksums of records. The record `to` and all before it leave the cache.
     pub(super) fn take(&self, from: u32, to: u32, count: u64) -> Option<Vec<Stored>> {
         let mut cache = lock(&self.cache);
         let last = cache.records.iter().rposition(|it| it.stamp.checksum() == Some(to))?;
-        // The chain has no record that JetStream has rejected: the leader announces only checksums of
-        // accepted records, and each checksum also covers all earlier records.
+        // The cache may have records that JetStream has rejected, but the chain can't. The leader announces
+        // `to` only once JetStream has accepted it, and each checksum also covers all earlier records.
         let chain = find_chain(cache.records.drain(..=last), from, to);
+        // Give back the memory of the records that have left.
         cache.fit();
         chain.filter(|records| records.len() as u64 == count)
     }

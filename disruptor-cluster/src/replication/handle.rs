@@ -193,6 +193,7 @@ impl Replication {
     /// options. On Raft, a leader doesn't hand over, and the other nodes wait up to 5 s for its return.
     #[must_use]
     pub fn stop_for_restart(self, limit: Duration) -> bool {
+        // Only a node on NATS has a lease for its status.
         let is_raft = self.lease.is_none();
         self.end(if is_raft { Command::Restart(limit) } else { Command::Stop(limit) }, limit)
     }
@@ -208,7 +209,8 @@ impl Replication {
     pub fn leave(self, limit: Duration) -> bool {
         let start = Instant::now();
         let has_stopped = self.end(Command::Leave(limit), limit);
-        // A replica that hasn't been removed stops too, but not before its deadline.
+        // A replica that can't be removed keeps trying until `limit`, and then stops too. So only an earlier
+        // stop shows that it was removed.
         has_stopped && start.elapsed() < limit
     }
 

@@ -86,6 +86,7 @@ impl Reservation {
             let Some(left) = timeout.checked_sub(started.elapsed()) else { break };
             thread::park_timeout(left);
         }
+        // Dropping the request cancels it, or takes the new size if that was granted at the last moment.
         drop(growth);
         self.bytes == bytes
     }
@@ -151,8 +152,9 @@ impl Drop for Growth<'_> {
         let Some(ticket) = self.ticket else { return };
         let Reservation { account, purpose, .. } = &*self.reservation;
         let is_cancelled = account.budget.change(|accounting| accounting.cancel(*purpose, ticket));
-        if is_cancelled == Some(false) {
-            // The ticket was granted after the last poll, so the budget already counts the new size.
+        let was_granted = is_cancelled == Some(false);
+        if was_granted {
+            // That was after the last poll. The budget counts the new size, so the reservation must too.
             self.reservation.bytes = self.bytes;
         }
     }

@@ -112,7 +112,7 @@ impl Activity {
     pub(super) fn next_check(&self) -> Instant {
         let check = Instant::now() + self.check_interval();
         match self.settles_at {
-            // The number of waking streams is limited, and it takes a check to free this stream's place.
+            // The number of waking streams is limited. Check in time to give up this stream's place.
             Some(settles_at) => check.min(settles_at),
             None => check,
         }
@@ -120,6 +120,7 @@ impl Activity {
 
     /// Returns a quarter of the shortest idle timeout that may apply, within fixed bounds.
     fn check_interval(&self) -> Duration {
+        // An event can change the timeout before the next check.
         let current_timeout = self.timeout();
         let timeout_after_event = self.permit.timeout();
         (current_timeout.min(timeout_after_event) / 4).clamp(MIN_CHECK_INTERVAL, MAX_CHECK_INTERVAL)
@@ -224,6 +225,7 @@ impl StreamCore {
     fn try_enter_suspending(&self, next: Sequence) -> bool {
         let mut state = self.state();
         let State::Open(queue) = &*state else { return false };
+        // The stream has one reference itself, and each `hold_active` adds another.
         let is_held_active = Arc::strong_count(&self.idleness.holds) > 1;
         if is_held_active || !queue.close_at(next) {
             return false;
@@ -351,8 +353,10 @@ impl StreamCore {
         // removed would wake the stream over and over.
         let min_wait = self.retention_period().unwrap_or_default().saturating_sub(idle.since.elapsed());
         let until_due = idle.journal.retention_due().map(time_until);
-        // A leader has work already if it has yet to propose that all replicas remove some expired events.
-        if self.options.shares_retention && self.may_propose(idle.journal.tail().expirable()) {
+        // Replicas remove expired events only once their leader has proposed that.
+        let is_proposal_due =
+            self.options.shares_retention && self.may_propose(idle.journal.tail().expirable());
+        if is_proposal_due {
             return Some(min_wait);
         }
         until_due.map(|left| left.max(min_wait))

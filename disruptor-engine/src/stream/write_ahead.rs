@@ -115,10 +115,11 @@ impl Inner {
         self.wanted > self.written || self.bytes >= FULL_BATCH_BYTES
     }
 
-    /// Whether the log may still commit published events from the sequence `committed` on.
+    /// Whether the log may still commit more events. Those below `committed` are committed already.
     fn may_commit_more(&self, committed: Sequence) -> bool {
-        self.is_attached
-            && self.queue.as_ref().is_some_and(|queue| queue.is_open() || queue.next_sequence() > committed)
+        let Some(queue) = &self.queue else { return false };
+        // An open queue may get new events, and a closed one may have accepted some that await their commit.
+        self.is_attached && (queue.is_open() || queue.next_sequence() > committed)
     }
 }
 
@@ -260,6 +261,7 @@ impl StreamCore {
 
     /// Wakes the stream if it is idle. Fails if its journal can't be written.
     fn wake_journal(&self) -> Result<(), PublishError> {
+        // Asking for the queue wakes the stream. The queue itself isn't needed.
         match self.join_any() {
             // `Full` only means that the stream isn't awake yet.
             Ok(_) | Err(PublishError::Full) => Ok(()),
@@ -288,13 +290,15 @@ impl StreamCore {
             return Err(PublishError::Closed);
         }
         let end = batch.end();
-        // Only a standby can lack events. The leader has passed all of them to its write-ahead log.
-        if end > inner.end {
+        let has_unknown_events = end > inner.end;
+        if has_unknown_events {
+            // This happens only on a standby. The leader has taken all events from its own queue.
             self.add_leaders_events(&mut inner, batch)?;
         }
         if end <= self.signal.committed() {
             return Ok(());
         }
+        // Committed events also count as synced, and give up their room in the queue.
         self.set_synced(&mut inner, end);
         if let Some(queue) = &inner.queue {
             queue.release(end);
@@ -468,6 +472,7 @@ impl WriteAhead {
             return;
         }
         let has_advanced = end > core.synced();
+        // Readers must be able to find every synced event, so ignore an `end` beyond the taken ones.
         let were_all_taken = end <= inner.end;
         if has_advanced && were_all_taken {
             core.set_synced(&mut inner, end);
@@ -541,6 +546,7 @@ impl WriteAhead {
     pub fn consumers_version(&self) -> u64 {
         let mut hasher = DefaultHasher::new();
         for named in self.0.consumers.all().iter().filter(|it| !self.0.is_confirmer(it)) {
+            // The address stands for the consumer's identity.
             (Arc::as_ptr(named), named.position(), named.saves()).hash(&mut hasher);
         }
         hasher.finish()

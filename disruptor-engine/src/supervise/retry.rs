@@ -108,7 +108,8 @@ impl Retry {
     /// success and each dead letter.
     #[must_use]
     pub fn new(attempts: u32, backoff: Backoff) -> Self {
-        Self { attempts, backoff, failing: -1, failures: 0 }
+        let no_event = -1;
+        Self { attempts, backoff, failing: no_event, failures: 0 }
     }
 
     /// Counts a failure at an event. Returns whether the event becomes a dead letter.

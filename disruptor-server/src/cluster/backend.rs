@@ -134,12 +134,13 @@ impl Cluster {
     /// Replaces the NATS backend by a new Raft node, and reopens the replicas of these pipelines on it.
     fn switch_to_raft(self: &Arc<Self>, raft: RaftSettings, names: &[String]) -> Result<(), Refusal> {
         let backend = Backend::start(raft)?;
-        // No replica may run on NATS once one runs on Raft. Even after an error, the next round of
-        // `reconcile` reopens them.
+        // No replica may run on NATS once one runs on Raft, so halt them all first. If a step below fails,
+        // the next round of `reconcile` reopens them.
         self.halt_together(names)?;
         let nats = std::mem::replace(&mut *lock(&self.backend), backend);
         drop(nats);
         dispatch::serve(self)?;
+        // These warnings were about NATS.
         lock(&self.state).findings.backend.clear();
         log(format_args!("cluster: this server has moved from NATS to Raft"));
         for name in names {
@@ -250,7 +251,8 @@ impl Cluster {
     pub(crate) fn leads_log(&self, name: &str) -> Result<bool, Error> {
         let Some(id) = self.id_of(name) else { return Ok(false) };
         let Some(last_epoch) = self.backend().last_epoch(name, id)? else { return Ok(false) };
-        // The status is read last, because this server may begin an epoch of its own meanwhile.
+        // Read the status after the log. An older status could lack an epoch that this server has just begun,
+        // which would then look like another leader's.
         Ok(self.status(name).is_some_and(|status| status.role == Role::Leader && status.epoch >= last_epoch))
     }
 
@@ -261,7 +263,8 @@ impl Cluster {
             let committed = self.backend().read_index(name, id).await?;
             return Ok(committed - 1);
         }
-        // A local log that has yet to be replicated, as after a restore, may be older than the cluster's.
+        // The log is local. If it has yet to be replicated, as after a restore, the cluster may have a newer
+        // one. Before its first round with the pipeline list, this server can't rule that out.
         let is_wanted = lock(&self.state).wanted.iter().any(|wanted| wanted.name == name);
         if is_wanted || !self.has_reconciled() {
             let reason =

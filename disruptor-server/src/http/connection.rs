@@ -73,6 +73,7 @@ impl Connection {
     /// Closes the socket when `event` completes, unless the current request has ended by then.
     pub(super) fn close_after(&self, event: impl Future<Output = ()> + Send + 'static) {
         let socket = self.0.socket.clone();
+        // The task is in a set of its own, so that dropping or replacing the set cancels it.
         lock(&self.0.closer).insert(JoinSet::new()).spawn(async move {
             event.await;
             socket.close();
@@ -98,7 +99,7 @@ impl Connection {
             return false;
         }
         let mut metered = lock(&input.0);
-        // An empty buffer means EOF.
+        // Look at the next byte without consuming it. An empty result means EOF.
         matches!(Pin::new(&mut metered.reader).poll_fill_buf(context), Poll::Ready(Ok([]) | Err(_)))
     }
 }
@@ -150,7 +151,7 @@ impl<R: AsyncRead> Metered<R> {
         if earlier_bytes < LONG_HEAD_BYTES {
             return Ok(());
         }
-        // Hyper's buffer still holds the head's earlier reads. It grows by doubling, so reserve twice that.
+        // Hyper keeps the incomplete head in a buffer that grows by doubling, so reserve twice its size.
         let is_reserved = self.head.try_resize(2 * earlier_bytes);
         if is_reserved { Ok(()) } else { Err(io::ErrorKind::OutOfMemory.into()) }
     }
@@ -158,9 +159,11 @@ impl<R: AsyncRead> Metered<R> {
 
 impl<R: AsyncRead> Input<R> {
     pub(super) fn new(reader: R, account: &Account) -> Self {
+        // Hyper doubles its buffer whenever a read fills it, so stay one byte below its size.
+        let max_first_read = FIRST_BUFFER_BYTES as u64 - 1;
         Self(Arc::new(Mutex::new(Metered {
             // Detecting EOF needs only a one-byte buffer, and larger reads bypass the buffer.
-            reader: BufReader::with_capacity(1, reader.take(FIRST_BUFFER_BYTES as u64 - 1)),
+            reader: BufReader::with_capacity(1, reader.take(max_first_read)),
             buffer: account.empty(Use::Buffers),
             head_bytes: Some(0),
             head: account.empty(Use::SmallRequests),

@@ -76,6 +76,7 @@ impl<D: Declaration> Sequencer<D> {
             latest_index: 0,
             continued_flag: 0,
         };
+        // The next call may not name its client, so restore the identity that it would inherit.
         sequencer.continued_flag =
             sequencer.identify(continued.caller.as_ref().map(Caller::as_str), continued.session, None);
         sequencer
@@ -165,7 +166,7 @@ impl<D: Declaration> Sequencer<D> {
         self.skipped.binary_search(&sequence).is_ok()
     }
 
-    /// Applies an entry of a channel, and returns the flags of its slot.
+    /// Applies an entry of a channel, and returns the flags of its slot, or 0 if it needs none.
     #[inline(never)]
     fn change_channel(&self, entry: ChannelEntry<'_>) -> u32 {
         let channels = &self.ports.channels;
@@ -239,7 +240,7 @@ impl<D: Declaration> Sequencer<D> {
     }
 
     /// Decodes a call into the event, or acts on another entry. Returns the flags that say what the slot
-    /// holds.
+    /// holds, or 0 if no flag applies.
     #[inline(always)]
     fn read(&mut self, event: &mut D::Event, sequence: Sequence, entry: Entry<'_>) -> Result<u32, Failure> {
         Ok(match entry {
@@ -278,8 +279,8 @@ impl<D: Declaration> Sequencer<D> {
             // In a replay, the call may land in a different slot, so no data from the slot's previous call
             // may remain.
             D::reset(event, &self.initial);
-            // After a rollback, the log may hold inputs of a later build. Once this replica is live, it has
-            // replayed all of them.
+            // After a rollback, the log may hold inputs of a later build, with fields that this one would
+            // drop. Only the replay can meet them, so a live replica needn't check.
             let may_be_from_later_build = self.has_later_input && !self.ports.is_live.get();
             if may_be_from_later_build {
                 check_fields::<D>(input)?;
@@ -306,23 +307,24 @@ impl<D: Declaration> Sequencer<D> {
         }
     }
 
-    /// Returns `CHECKED` if a leader has already found that the entry's outputs read back after encoding, so
-    /// that the stages needn't check that again.
+    /// Returns `CHECKED` if the stages needn't test whether the entry's outputs can be decoded again. That is
+    /// so if the entry was handled before, or if the leader has tested its outputs.
     #[inline(always)]
     fn checked_flag(&self, sequence: Sequence) -> u32 {
-        let is_checked = sequence < self.handled_below || self.checked.contains(&sequence);
+        let was_handled_before = sequence < self.handled_below;
+        let is_checked = was_handled_before || self.checked.contains(&sequence);
         if is_checked { Header::CHECKED } else { 0 }
     }
 
-    /// Makes the identity of a call the latest one, and returns the flags that say who has made the call.
+    /// Records who has made a call, and returns the flags that say so. Returns 0 if no flag applies.
     #[inline(always)]
     fn record_origin(&mut self, entry: Entry<'_>) -> u32 {
         match entry {
             Entry::Call { origin: Origin::Timer { .. }, .. } => Header::SCHEDULED,
-            Entry::Call { origin: Origin::Connection(call), caller, .. } => {
-                // Of the calls that a client sends together, only the first names the client. The others keep
-                // the identity of that first call.
-                if let Some(call) = call {
+            Entry::Call { origin: Origin::Connection(first_call), caller, .. } => {
+                // Of the calls that a client sends together, only the first names the client. The others
+                // inherit its identity, and `continued_flag` remembers whether it had one.
+                if let Some(call) = first_call {
                     let session = self.sessions.get(&call.client).copied();
                     self.continued_flag = self.identify(caller, session, None);
                 }

@@ -211,6 +211,7 @@ impl<'a> Entry<'a> {
         let origin = if !event.has_fields() {
             Origin::Client
         } else if event.only_version() == Some(SAME_CLIENT) {
+            // This special version marks a call from the same client as the previous entry.
             Origin::Connection(None)
         } else {
             return None;

@@ -60,6 +60,7 @@ impl<'a> Standby<'a> {
     /// read every announced record.
     fn log_lacks_acknowledged_events(&self) -> bool {
         let checkpoint = &self.copy.checkpoint;
+        // The log accounts for the events that its leader had when elected, and for those in its records.
         let leader_end_at_election = checkpoint.term.as_ref().map_or(0, |term| term.basis.end);
         let known_end = leader_end_at_election.max(checkpoint.next);
         let acknowledged_end = self.copy.promised();
@@ -72,11 +73,11 @@ impl<'a> Standby<'a> {
         let end = self.find_log_end().await?;
         self.announced = Mark { number: end.last, checksum: None };
         self.must_check_log = false;
-        // A detached replica already knows that the log doesn't continue its history.
+        // A detached replica already waits to catch up from the leader, so it needs no second error.
         if !end.is_intact && !self.is_detached {
             return Err(Error::Log);
         }
-        // The problem of a blocked election remains, even though the check has succeeded.
+        // The log works, so clear the reported problem, unless that is a blocked election.
         if !self.takeover.is_blocked {
             self.problem = None;
         }
@@ -94,9 +95,8 @@ impl<'a> Standby<'a> {
         if !hears_leader {
             return Err(leaderless());
         }
-        // A stalled NATS server can keep responding without knowing the log's end, while the other servers
-        // accept records. The log then counts as intact only if this replica has just caught up from the
-        // leader.
+        // This NATS server may be stalled, while the others accept the leader's records. The log can't be
+        // compared then, so it counts as intact only if this replica has just caught up from the leader.
         Ok(LogEnd { last: self.copy.checkpoint.log, is_intact: has_just_joined })
     }
 
@@ -132,7 +132,7 @@ impl<'a> Standby<'a> {
     /// to be truncated first.
     async fn read_records(&mut self) -> Result<Option<Next>, Error> {
         let mut entries = self.next_entries();
-        // An error resets `read_ahead` to 1, and each round lets it grow back.
+        // Request one more record at a time in the next round. `pause` goes back to 1 after an error.
         self.read_ahead = (self.read_ahead + 1).min(READ_AHEAD);
         while let Some(entry) = entries.next().await {
             let stored = match entry {
@@ -161,9 +161,10 @@ impl<'a> Standby<'a> {
         let record = stored.decode()?;
         self.is_unsaved = true;
         if !self.copy.checkpoint.counts(&record, &stored.stamp) {
-            // An invalid record from an earlier epoch just arrived late, and is skipped. A record from a
-            // later epoch means that this replica has missed the start of that epoch.
-            if stored.stamp.epoch.is_some_and(|epoch| epoch > self.copy.checkpoint.epoch()) {
+            let is_from_later_epoch =
+                stored.stamp.epoch.is_some_and(|epoch| epoch > self.copy.checkpoint.epoch());
+            if is_from_later_epoch {
+                // This replica has missed the start of that epoch, so it can't tell whether to skip.
                 return Ok(Taken::Foreign);
             }
             self.copy.checkpoint.skip();
@@ -171,6 +172,7 @@ impl<'a> Standby<'a> {
         }
         let taken = self.copy.take(&record, &stored.stamp)?;
         if taken == Taken::Yes {
+            // If a client may wait for this record, store the checkpoint before the next ack.
             self.must_store |= self.copy.is_quorum && record.is_awaited();
             self.takeover.note(&record, self.copy.checkpoint, self.node.own_name());
         }
@@ -183,7 +185,7 @@ impl<'a> Standby<'a> {
         self.is_unsaved = true;
         match self.copy.join(&self.node.rpc, self.node.own_name()).await {
             Ok(Step::More) => {
-                // Each join begins with this step, in which the replica accepts the leader's term.
+                // The first such step has accepted the leader's term, and with it the current voters.
                 self.knows_voters = true;
                 self.problem = None;
             }

@@ -11,9 +11,11 @@ use crate::raft::transport::endpoint::Endpoint;
 use crate::raft::transport::peers::Peer;
 
 impl Node {
-    /// Decides whether this node keeps its votes, after its data directory has turned out to be a copy. It
-    /// loses them if the others have a leader. It keeps them if they have none and all voters vouch for it,
-    /// as happens when all disks were moved at once.
+    /// Decides whether this node keeps its votes, after its data directory has turned out to be a copy. A
+    /// copy may be outdated, and so may have forgotten votes or entries.
+    ///
+    /// The node loses its votes if the others have a leader. It keeps them if they have none and all voters
+    /// vouch for it, as happens when all disks were moved at once.
     pub(crate) async fn settle_doubt(self: Arc<Self>) {
         let Endpoint { identity, peers, .. } = &*self.endpoint;
         let disk = identity.id();

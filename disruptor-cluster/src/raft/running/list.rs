@@ -77,9 +77,10 @@ impl Node {
         self.call_and_read(|| Call::ReadIndex, |_| ()).await
     }
 
-    /// Returns the id of the cluster in which this node's list has recorded the beginning of a pipeline, if
-    /// it has recorded any. This needs no leader.
+    /// Returns the cluster's id according to this node's list. The list has it in the founding of each
+    /// pipeline, so the result is `None` before the first one. This needs no leader.
     pub(crate) async fn listed_cluster(&self) -> io::Result<Option<u64>> {
+        // With no edits required, the update's result only says whether the replica is open.
         let required_edits = 0;
         // Ignore an error, because an unreadable list still shows the edits before its damage.
         let is_open = self.update_list_copy(required_edits).await.unwrap_or(true);

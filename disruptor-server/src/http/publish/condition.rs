@@ -55,8 +55,11 @@ impl Expectation {
         }
         let values = headers.get_all(IF_MATCH).iter().map(|value| value.to_str().unwrap_or_default());
         let tags: Vec<_> = values.flat_map(|value| value.split(',')).map(str::trim).collect();
-        let event = |tag: &&str| parse_event(tag.trim_start_matches("W/").trim_matches('"'));
-        if tags == ["*"] { None } else { Some(Self::Pipeline(tags.iter().filter_map(event).collect())) }
+        if tags == ["*"] {
+            return None;
+        }
+        let parse_tag = |tag: &&str| parse_event(tag.trim_start_matches("W/").trim_matches('"'));
+        Some(Self::Pipeline(tags.iter().filter_map(parse_tag).collect()))
     }
 
     fn events(&self) -> &[LastEvent] {
@@ -112,6 +115,7 @@ impl Expectation {
 /// several, but a condition has only one.
 fn choose_last(sequences: &[Sequence], hosted: &Hosted) -> Sequence {
     let last_committed = hosted.pipeline.stream().committed() - 1;
+    // An event before the last committed one has a successor already, so it can never be the last again.
     let lowest = sequences.iter().copied().filter(|sequence| *sequence >= last_committed).min();
     // If there is none, the condition must fail, and `MIN` matches no event.
     lowest.unwrap_or(Sequence::MIN)

@@ -195,6 +195,7 @@ async fn run_action(app: &App, service: &Arc<ServiceHost>, action: Action) -> Re
         (Action::AcceptDivergence(sequence), Some(cluster)) => cluster.accept_divergence(&host, sequence),
         (action, _) => host.backend.operate(action),
     };
+    // An action has no route of its own, so describe its errors like those of a query.
     blocking(run).await?.map_err(|error| match error {
         Error::Unavailable(error) => failure(service, Route::Query(None), error.into()),
         Error::Failed(error) => failure(service, Route::Query(None), CallError::Failed(error).into()),
@@ -210,7 +211,8 @@ async fn status_after_recovery(app: &App, service: &ServiceHost, is_snapshot: bo
         let changed = service.backend.changed();
         let status = service.backend.status();
         let shown = service.describe(&status);
-        // The log that a handover has closed would make a stored snapshot look like a failure.
+        // A handover closes the log, which the status shows as a failure. After a snapshot, that would look
+        // as if the snapshot had failed, so keep waiting.
         let hides_success = is_snapshot && service.is_in_handover(&status);
         if shown.phase != ServicePhase::Recovering && !hides_success {
             return shown;

@@ -66,7 +66,7 @@ pub(super) fn expire(records: &mut Vec<Record>, now: u64) {
         let age = now.saturating_sub(record.time);
         match record.verdict {
             Verdict::Halted => true,
-            // Only its `stage_signals` would carry over to a later crash.
+            // The stage has got past the crash, so only its total of signals still matters.
             Verdict::Cleared => age < RELATED_SECONDS && record.stage_signals > 0,
             // Keep unresolved records longer. The stage may not have retried yet, because it is stopped or
             // the server was down.
@@ -109,15 +109,16 @@ fn judge_signal(records: &mut Vec<Record>, fatal: Place, running: &[Place], now:
     records.push(culprit);
 }
 
-/// Removes the stage's earlier record, and returns one for a crash at `place` that has the counts so far.
+/// Returns a new record for a crash at `place`, which isn't counted yet. The record takes over the counts of
+/// the stage's earlier record, which is removed from `records`.
 fn carry_over(records: &mut Vec<Record>, place: Place, now: u64) -> Record {
     let mut record =
         Record { place, verdict: Verdict::Suspect, signals: 0, kills: 0, stage_signals: 0, time: now };
     let Some(index) = records.iter().position(|it| it.place.id == place.id) else { return record };
     let earlier = records.swap_remove(index);
     record.stage_signals = earlier.stage_signals;
-    // The other counts belong to one place, and end once the stage has got past it.
-    if earlier.place == place && earlier.verdict != Verdict::Cleared {
+    let is_stuck_at_same_place = earlier.place == place && earlier.verdict != Verdict::Cleared;
+    if is_stuck_at_same_place {
         record.signals = earlier.signals;
         record.kills = earlier.kills;
     }
@@ -135,6 +136,7 @@ fn verdict_on_culprit(record: &Record, ran_alone: bool) -> Verdict {
     if record.stage_signals >= MAX_STAGE_SIGNALS {
         return Verdict::Halted;
     }
+    // The signals don't decide yet, but earlier kills at this place still count.
     verdict_on_kills(record.kills)
 }
 
@@ -147,7 +149,8 @@ fn verdict_on_kills(kills: u32) -> Verdict {
     }
 }
 
-/// Returns the number of related crashes in a row, including this one.
+/// Returns the number of related crashes in a row, including this one. A crash is related to the earlier ones
+/// if its process started only recently.
 pub(super) fn consecutive_crashes(crash: &Crash, now: u64) -> u64 {
     let is_related = now.saturating_sub(crash.started) < RELATED_SECONDS;
     if is_related { crash.earlier_crashes.saturating_add(1) } else { 1 }

@@ -166,15 +166,16 @@ struct FailureFields {
     is_log_closed: bool,
 }
 
-/// Appends a frame.
+/// Appends a frame: the length of the JSON and that of the payload in 8 bytes each, then the message as JSON,
+/// and then the payload.
 pub(crate) fn put(into: &mut Vec<u8>, message: &impl Serialize, payload: &[u8]) {
     let start = into.len();
     // The length of the JSON is filled in below, once it is known.
     into.extend([0; 8]);
     into.extend((payload.len() as u64).to_le_bytes());
     serde_json::to_writer(&mut *into, message).expect("a message has no map and no float");
-    let length = (into.len() - start - LENGTHS_BYTES) as u64;
-    into[start..start + 8].copy_from_slice(&length.to_le_bytes());
+    let json_length = (into.len() - start - LENGTHS_BYTES) as u64;
+    into[start..start + 8].copy_from_slice(&json_length.to_le_bytes());
     into.extend_from_slice(payload);
 }
 
@@ -194,6 +195,7 @@ pub(crate) fn read<M: DeserializeOwned>(mut from: impl Read) -> io::Result<(M, V
         if is_whole { Ok(bytes) } else { Err(io::Error::from(io::ErrorKind::UnexpectedEof)) }
     };
     let header = read_bytes(LENGTHS_BYTES as u64)?;
+    // The header is complete, so both lengths are there.
     let mut lengths = Fields(&header);
     let json = read_bytes(lengths.u64().unwrap_or(0))?;
     let payload = read_bytes(lengths.u64().unwrap_or(0))?;

@@ -121,7 +121,7 @@ impl Matcher<'_> {
         let files = &self.all.files;
         let mut candidates = missing.candidates(&file.entry, &file.fingerprint)?;
         candidates.retain(|at| self.entry_of[*at].is_none());
-        // The longest comes first. Among equals, prefer one that isn't gone, and then the newest.
+        // Put the best candidate first: the longest, then one that isn't gone, and then the newest.
         candidates.sort_by_key(|at| (Reverse(files[*at].length()), files[*at].is_gone, Reverse(*at)));
         candidates.retain(|at| self.may_hold_content(file, &files[*at], unmatched));
         Ok(candidates)
@@ -159,7 +159,8 @@ impl Matcher<'_> {
     fn find_continued(&self, file: &Newcomer, missing: &[usize]) -> io::Result<Option<usize>> {
         find(missing, |at| {
             let known = &self.all.files[at];
-            // A skipped file must not match a longer file, so that the additional data is still read.
+            // A file that continues a skipped one is skipped too. A longer file must not match, because its
+            // additional data would never be read.
             let needs_same_length = known.is_left_out && is_measured(known, &file.entry)?;
             if needs_same_length && known.length() != file.fingerprint.length {
                 return Ok(false);
@@ -173,9 +174,9 @@ impl Matcher<'_> {
     fn find_rewritten(&self, entry: &Entry, missing: &[usize]) -> io::Result<Option<usize>> {
         find(missing, |at| {
             let known = &self.all.files[at];
-            Ok(known.name == entry.name
-                && (known.published > 0 || known.is_invalid)
-                && self.is_rewritten(known, entry)?)
+            // A file that had an error before its first event may have been corrected.
+            let has_events_or_error = known.published > 0 || known.is_invalid;
+            Ok(known.name == entry.name && has_events_or_error && self.is_rewritten(known, entry)?)
         })
     }
 
@@ -195,7 +196,8 @@ impl Matcher<'_> {
         self.awaited.insert(known.number);
     }
 
-    /// Returns why a file is shorter than missing content that it resembles, or `None` if it is a new file.
+    /// Compares `file` with the `missing` known files that are longer. Returns whether it is an unfinished
+    /// rewrite or a rotated copy of one, or `None` if it is neither.
     fn explain_shorter(&self, file: &Newcomer, missing: &[usize]) -> Option<Shorter> {
         let is_longer = |known: &&Known| !known.is_gone && known.length() > file.fingerprint.length;
         for known in missing.iter().map(|at| &self.all.files[*at]).filter(is_longer) {
@@ -213,8 +215,10 @@ impl Matcher<'_> {
     fn add_new(&mut self, file: &Newcomer) -> io::Result<()> {
         let entry = &file.entry;
         if matches!(entry.role, Role::Rotated { since } if entry.version.modified < since) {
-            return self.leave_out(file.index, None);
+            let copy_of = None;
+            return self.leave_out(file.index, copy_of);
         }
+        // Mark the known files that have this name as replaced. `named` also lists those that only used to.
         for at in self.named(&entry.name).to_vec() {
             let known = &mut self.all.files[at];
             known.is_replaced |= known.name == entry.name;
@@ -235,20 +239,21 @@ impl Matcher<'_> {
         self.find_longer_under_other_name(entry)
     }
 
-    /// Like `find_longer_original`, for a known file whose name isn't that of `entry`. The names may differ,
-    /// because only one of the two servers has rotated the file yet.
+    /// Returns a known file with another name, of which `entry` may be this server's incomplete copy. The
+    /// names differ if only one of the two servers has rotated the file yet.
     fn find_longer_under_other_name(&self, entry: &Entry) -> io::Result<Option<usize>> {
         let length = entry.fingerprint()?.length;
         let start = entry.start()?;
         if self.is_behind_with_rotations(&entry.name) {
-            // `entry` may then even be a file that the other server no longer had.
+            // This server has yet to rotate `entry`, which may be so old that it is gone on the other server.
+            // Accept any file whose first bytes may be the same.
             return Ok(self.find_without_entry(|known| {
                 (self.is_from_other_server(known) || known.is_gone)
                     && may_be_renamed_original(known, entry, length)
                     && known.may_begin_with(start, entry)
             }));
         }
-        // This server has rotated that name too, so the first bytes must be known to be equal.
+        // This server isn't behind, so accept only a file whose first bytes are certainly the same.
         Ok(self.find_without_entry(|known| {
             self.is_from_other_server(known)
                 && may_be_renamed_original(known, entry, length)
@@ -256,8 +261,8 @@ impl Matcher<'_> {
         }))
     }
 
-    /// Whether another server had a file with this name that nothing here matches. This server is then behind
-    /// with its rotations.
+    /// Whether this server has yet to rotate the file `name`, which another server has rotated. The sign is
+    /// that the other server's file of this name matches no entry here.
     fn is_behind_with_rotations(&self, name: &str) -> bool {
         self.named(name).iter().any(|at| {
             let known = &self.all.files[*at];
@@ -277,13 +282,13 @@ impl Matcher<'_> {
     }
 
     /// Whether `entry` may be this server's incomplete copy of `known`, from which another server has
-    /// published events. It must have the same name, and be shorter. The fingerprint of `known` covers bytes
-    /// that `entry` lacks, so only the first bytes can be compared.
+    /// published events. It must have the same name, and be shorter.
     fn is_short_copy(&self, known: &Known, entry: &Entry) -> io::Result<bool> {
-        let is_counterpart = self.rules.inherited.contains(&known.number) && known.name == entry.name;
+        let is_counterpart = self.is_from_other_server(known) && known.name == entry.name;
         if !is_counterpart || known.published == 0 || entry.fingerprint()?.length >= known.length() {
             return Ok(false);
         }
+        // The fingerprint of `known` covers bytes that `entry` lacks, so compare only the first bytes.
         Ok(known.may_begin_with(entry.start()?, entry))
     }
 
@@ -311,8 +316,8 @@ impl Matcher<'_> {
         if !entry.is_held() {
             return None;
         }
-        // A deleted file that is still open may be unmatched, and yet be the original of a copy, so its
-        // record is looked up by inode.
+        // A held file has lost its name, but is still open. It may be unmatched, and yet be the original of a
+        // copy, so find its newest record by the inode.
         let mut same_inode = self.all.files.iter().filter(|known| known.id == entry.id);
         same_inode.rfind(|known| known.is_continued_by(entry).unwrap_or(false))
     }
@@ -328,8 +333,9 @@ impl Matcher<'_> {
     fn possible_originals(&self, entry: &Entry) -> io::Result<Vec<usize>> {
         let mut alike = self.starts().alike(entry.start()?);
         alike.retain(|index| self.content_of(*index).is_some() || self.postponed.contains(index));
-        // Skipped files come last, so that an original that is read is preferred.
-        alike.sort_by_key(|index| self.known_of[*index].is_some_and(|at| self.all.files[at].is_left_out));
+        // Put skipped files last, because a file that is read makes a better original.
+        let is_skipped = |index: usize| self.known_of[index].is_some_and(|at| self.all.files[at].is_left_out);
+        alike.sort_by_key(|index| is_skipped(*index));
         Ok(alike)
     }
 
@@ -381,11 +387,11 @@ impl Matcher<'_> {
     }
 }
 
-/// Whether the name of `entry` explains why it has the content of `known`: it is the current or the first
-/// name of `known`, or a rotated form of either.
+/// Whether it is no surprise that `entry` has the content of `known`. Usually that is because it has the
+/// current or the first name of `known`, or a rotated form of either.
 fn is_related(entry: &Entry, known: &Known) -> bool {
-    // An entry that doesn't match the input's path needs no such name: it is a rotated file, or one that is
-    // still open.
+    // An entry that doesn't match the input's path is a rotated file, or one that is still open. Known
+    // content is expected there.
     if !entry.is_named() {
         return true;
     }
@@ -395,26 +401,26 @@ fn is_related(entry: &Entry, known: &Known) -> bool {
     is_known_name(without_suffix(&entry.name)) || is_rotated_form()
 }
 
-/// Whether `entry` has the name of `known`, which no other file has taken since, or has its inode under
-/// another name, as when a file is moved back.
+/// Whether `entry` is `known` by its name or by its inode. The same name counts unless another file has taken
+/// it meanwhile. With another name, the inode must be the same, as when a file is moved back.
 fn has_name_or_inode_of(entry: &Entry, known: &Known) -> bool {
     if known.name == entry.name { !known.is_replaced } else { known.id.is_same(&entry.id) }
 }
 
-/// Whether the recorded length of a skipped file counts as its real length, in a comparison with `entry`.
+/// Whether the recorded length of a skipped file is its whole length, and not just that of its beginning.
 fn is_measured(skipped: &Known, entry: &Entry) -> io::Result<bool> {
     // Of a large archive, only the beginning was fingerprinted.
     let is_large_archive = skipped.copy_of.is_none() && skipped.length() >= MAX_LEFT_OUT_BYTES;
-    // Without a fingerprint, the length may be only that of the first bytes.
+    // A record without a fingerprint may cover only the first bytes. Its length is then that of `start`.
     let may_be_head_only = skipped.fingerprint.is_none() && skipped.length() == entry.start()?.len() as u64;
     Ok(!is_large_archive && !may_be_head_only)
 }
 
-/// Whether `known` has published events, has at least the `length` of `entry`, and has another name that is
-/// related to the name of `entry`.
-fn may_be_renamed_original(known: &Known, entry: &Entry, length: u64) -> bool {
+/// Whether `entry` may be a copy of `known` under a related name, judging only by names and lengths. Only a
+/// known file with published events counts.
+fn may_be_renamed_original(known: &Known, entry: &Entry, entry_length: u64) -> bool {
     let was_published = !known.is_left_out && known.published > 0;
-    was_published && known.length() >= length && known.name != entry.name && is_related(entry, known)
+    was_published && known.length() >= entry_length && known.name != entry.name && is_related(entry, known)
 }
 
 /// Whether a file has been missing for so short a time that it may still reappear.
