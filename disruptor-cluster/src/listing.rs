@@ -54,6 +54,7 @@ impl Listing {
     #[must_use]
     pub fn changed_to(&self, definition: &str) -> Self {
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        // The time must increase with each change, even if the clock has gone back.
         let changed_micros = (now.as_micros() as u64).max(self.changed_micros.saturating_add(1));
         Self { definition: definition.to_owned(), changed_micros, ..self.clone() }
     }

@@ -211,7 +211,8 @@ pub(crate) fn check(path: &Path, bytes: &[u8]) -> Result<(), Error> {
     Ok(())
 }
 
-/// Checks a file like [`read`] and [`check_not_lost`], without holding it in memory. Returns its size.
+/// Checks a file like [`read`] and [`check_not_lost`], without holding it in memory. Returns the size of its
+/// contents after the checksum, or 0 if the file was never written.
 pub(crate) fn verify(path: &Path) -> Result<u64, Error> {
     const READ_BYTES: usize = 256 << 10;
     let file = match File::open(path) {
@@ -219,8 +220,8 @@ pub(crate) fn verify(path: &Path) -> Result<u64, Error> {
         opened => opened.map_err(Error::io("open", path))?,
     };
     let mut reader = BufReader::with_capacity(READ_BYTES, file);
-    let mut stored = Vec::new();
-    (&mut reader).take(4).read_to_end(&mut stored).map_err(Error::io("read", path))?;
+    let mut stored_checksum = Vec::new();
+    (&mut reader).take(4).read_to_end(&mut stored_checksum).map_err(Error::io("read", path))?;
     let mut checksum = 0;
     let mut size = 0;
     loop {
@@ -233,7 +234,7 @@ pub(crate) fn verify(path: &Path) -> Result<u64, Error> {
         size += count as u64;
         reader.consume(count);
     }
-    if stored != checksum.to_le_bytes() {
+    if stored_checksum != checksum.to_le_bytes() {
         return Err(Error::Damaged { path: path.to_owned(), reason: "its checksum is wrong" });
     }
     Ok(size)
@@ -328,7 +329,7 @@ pub(crate) fn read_sequence(path: &Path) -> Result<Option<Sequence>, Error> {
     let checksum_bytes = 4;
     let mut bytes = [0; 8];
     match file.read_exact_at(&mut bytes, checksum_bytes) {
-        // The file is truncated. Don't fail here: the error is reported later, when the whole file is read.
+        // The file is truncated. Return 0 for now: the error is reported later, when the whole file is read.
         Err(error) if error.kind() == ErrorKind::UnexpectedEof => Ok(Some(0)),
         read => read.map(|()| Some(Sequence::from_le_bytes(bytes))).map_err(Error::io("read", path)),
     }

@@ -168,7 +168,7 @@ impl RaftSettings {
     fn look_up(&self) -> Result<SocketAddr, Error> {
         let own = &self.peers[&self.node];
         let mut found: Vec<_> = own.to_socket_addrs().into_iter().flatten().collect();
-        // Gossip uses one address family, so all nodes must choose alike.
+        // Prefer IPv4, which sorts first. Gossip uses one address family, so all nodes must choose the same.
         found.sort_by_key(SocketAddr::is_ipv6);
         found.first().copied().ok_or_else(|| invalid_setting("peers", own, "use a host name that resolves"))
     }

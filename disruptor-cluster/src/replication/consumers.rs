@@ -118,9 +118,9 @@ impl Letters {
     }
 }
 
-/// Whether this consumer is a group or a note, whose changes are acknowledged only once they are replicated.
-/// A service's snapshot is the exception, because a standby can compute it from the events.
+/// Whether this consumer's changes are acknowledged only once they are replicated. That holds for groups and
+/// notes. The notes with a service's snapshot are exempt, because a standby can compute them from the events.
 pub(crate) fn is_awaited(consumer: &str) -> bool {
     consumer.starts_with("_group-")
-        || consumer.starts_with("_note-") && !consumer.starts_with(SNAPSHOT_NOTE_PREFIX)
+        || (consumer.starts_with("_note-") && !consumer.starts_with(SNAPSHOT_NOTE_PREFIX))
 }

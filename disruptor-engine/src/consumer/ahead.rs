@@ -60,6 +60,7 @@ impl Consumer {
                 None
             }
         };
+        // Poll for as long as the wait strategy wants to. Once it would park, block on the stream's signal.
         let mut polls = 0;
         loop {
             if let Some(found) = check() {

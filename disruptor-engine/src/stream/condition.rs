@@ -83,8 +83,9 @@ impl<'a> Check<'a> {
         core.hurry();
         let committed = register_check(core);
         let has_untracked = committed < end_of_untracked(&queue, tracked_from);
+        // This is the stream's last event. For a condition with a key, `look_up` replaces it below.
         let actual = if committed > 0 { Some(committed - 1) } else { None };
-        // The value is built before the lookup, so that its `drop` ends the check if the lookup fails.
+        // Build the `Check` before the lookup. If the lookup fails, its `drop` then undoes `register_check`.
         let mut check = Self { core, queue, condition, committed, actual, first_retained: 0, has_untracked };
         if let Some(key) = condition.key {
             check.look_up(key)?;
@@ -177,20 +178,23 @@ impl<'a> Check<'a> {
     }
 }
 
-/// Returns the committed sequence, and keeps the recorded keys from there on until the `Check` is dropped.
+/// Returns the committed sequence. The keys of the events from there on stay recorded until the `Check` is
+/// dropped, even if these events are committed meanwhile.
 fn register_check(core: &StreamCore) -> Sequence {
+    // Lock first, so that no publisher can drop these keys between the read and `begin_check`.
     let mut records = core.in_flight.records();
     let committed = core.signal.committed();
     records.begin_check(committed);
     committed
 }
 
-/// Returns the end of the events whose keys a check can't see, and whose commit it must therefore wait for.
+/// Returns the sequence below which a check can't see the keys of uncommitted events. The check must wait
+/// until the events below it are committed.
 fn end_of_untracked(queue: &Queue, tracked_from: Sequence) -> Sequence {
     // The keys of the events below `tracked_from` weren't recorded. A journal failure may have lost some of
     // these events, so count only those that exist.
     let unrecorded_end = tracked_from.min(queue.next_sequence());
-    // The check doesn't see the keys of the events before this queue either.
+    // A check also ignores the keys of earlier epochs, whose events lie below the queue's first sequence.
     unrecorded_end.max(queue.base)
 }
 

@@ -61,8 +61,8 @@ impl StreamCore {
     /// Runs the journal's writer, and starts a new one after each failure, until the stream is closed or goes
     /// idle.
     ///
-    /// If the first writer couldn't start, `writer` has the reason, and the caller may pass the journal that
-    /// it has opened instead. `activity` is given if the stream can go idle.
+    /// `writer` is the first writer, or the reason why it couldn't start. In that case, `open_journal` may
+    /// have the journal, opened without a writer. `activity` is given if the stream can go idle.
     pub(super) fn supervise(
         self: &Arc<Self>,
         mut writer: Result<Writer, String>,
@@ -97,7 +97,8 @@ impl StreamCore {
         self.set_unavailable(&reason);
         let mut recovery = match journal {
             Some(journal) => {
-                // No event was published, but each epoch must end with a recorded loss.
+                // No event was published, so none is lost. But each epoch must end with a recorded loss, so
+                // record one that begins after the last event.
                 self.signal.record_loss(epoch - 1, self.synced());
                 Recovery::Open(journal)
             }
@@ -125,6 +126,7 @@ impl StreamCore {
             Recovery::Unread => match self.settle(epoch) {
                 Ok(journal) => journal,
                 Err(error) => {
+                    // Tell the publishers that nobody knows yet whether their events are stored.
                     self.signal.doubt();
                     self.set_unavailable(&error.to_string());
                     return ControlFlow::Continue(Recovery::Unread);
@@ -169,16 +171,17 @@ impl StreamCore {
     /// Finds out which events of the epoch before `epoch` are stored, and tells their publishers. Returns the
     /// journal, which is locked but has no writer.
     fn settle(&self, epoch: usize) -> Result<Suspended, Error> {
+        let failed_epoch = epoch - 1;
         let path = self.directory.join("journal");
         let journal = self.open_unless_missing(&path)?;
-        // A write-ahead log keeps all events that it has taken. If there is one, its end therefore says where
-        // the lost events begin, whatever the journal has.
+        // This is `None` without a write-ahead log. Such a log keeps its events when the journal fails, so
+        // only the events after its end are lost.
         let write_ahead_end = self.unwritten.as_ref().map(Unwritten::end);
         let is_complete = |journal: &Suspended| journal.next_sequence() >= self.written();
         let Some(journal) = journal.filter(is_complete) else {
             // The journal was removed, or replaced with an older backup. Refuse to continue, because new
             // events would reuse the sequences of acknowledged events.
-            self.signal.record_loss(epoch - 1, write_ahead_end.unwrap_or(self.synced()));
+            self.signal.record_loss(failed_epoch, write_ahead_end.unwrap_or(self.synced()));
             return Err(removed_or_replaced(&path));
         };
         let first_lost = write_ahead_end.unwrap_or(journal.next_sequence());
@@ -186,7 +189,7 @@ impl StreamCore {
         // Commit first, so that a publisher that learns of the loss can count its stored events.
         self.commit_stored_events(&journal);
         // The loss is recorded before the next queue exists, whose events reuse the lost sequences.
-        self.signal.record_loss(epoch - 1, first_lost);
+        self.signal.record_loss(failed_epoch, first_lost);
         Ok(journal)
     }
 
@@ -202,7 +205,8 @@ impl StreamCore {
     /// Forgets the ids and timers of the events from `first_lost` on. These events never reached the disk,
     /// and new events will reuse their sequences.
     fn forget_lost_events(&self, first_lost: Sequence) {
-        if self.unwritten.is_some() && self.is_standby() {
+        let has_write_ahead_log = self.unwritten.is_some();
+        if has_write_ahead_log && self.is_standby() {
             // Forget nothing: a standby's write-ahead log goes on adding events while the journal is down.
             return;
         }
@@ -215,6 +219,7 @@ impl StreamCore {
         self.window.clear();
         *lock(&self.tail) = journal.tail();
         match &self.unwritten {
+            // A write-ahead log has made the events durable already. Readers now find them in the journal.
             Some(unwritten) => unwritten.set_written(journal.next_sequence()),
             None => self.sync_to(journal.next_sequence()),
         }
@@ -222,7 +227,9 @@ impl StreamCore {
 
     /// Applies retention to a journal that has no writer.
     fn make_room(&self, mut journal: Suspended) -> Result<Suspended, Error> {
+        // Saved timers no longer need their events, so retention may remove more.
         self.timers.save_if_useful();
+        // Read the round first. The proposal to the replicas below is dropped if the round changes meanwhile.
         let round = self.retention_round();
         self.update_retention();
         journal.apply_retention()?;

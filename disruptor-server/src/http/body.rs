@@ -128,8 +128,8 @@ impl<'a> BodyMemory<'a> {
 
     /// Returns the most memory that one request can get, which is three quarters of the budget.
     pub(super) fn max_bytes(&self) -> usize {
-        // The share of requests is half of the budget.
-        (self.account().share(Use::Requests) / 2).saturating_mul(3)
+        let half_of_budget = self.account().share(Use::Requests);
+        (half_of_budget / 2).saturating_mul(3)
     }
 
     pub(super) fn too_large(&self) -> ApiError {
@@ -147,6 +147,7 @@ impl<'a> BodyMemory<'a> {
         {
             held.resize(bytes);
         } else {
+            // There is no reservation yet, or it is in the wrong part of the budget for the new size.
             self.reservation = Some(self.account().charge(purpose(bytes), bytes));
         }
         self.bytes = bytes;
@@ -186,7 +187,9 @@ impl<'a> BodyMemory<'a> {
         Ok(())
     }
 
-    /// Takes the request's reservation if that can be resized to `bytes`. Otherwise returns a new, empty one.
+    /// Returns a reservation that can be resized to `bytes`. Small and large requests use different parts of
+    /// the budget, so this takes the request's reservation only if it is in the right part. Otherwise it
+    /// returns a new, empty one.
     fn take_reservation_for(&mut self, bytes: usize) -> Reservation {
         if self.keeps_purpose(bytes)
             && let Some(held) = self.reservation.take()
@@ -265,8 +268,8 @@ impl<'a> BodyMemory<'a> {
     /// if it holds memory that other requests are waiting for.
     async fn receive(&mut self, body: &mut Body, pause: Duration) -> Result<Option<Bytes>, ApiError> {
         let for_decompression = self.decompression.as_ref().map(|it| &it.reservation);
-        // Either reservation will do, because only its account is used.
-        let Some(reservation) = self.reservation.as_ref().or(for_decompression) else {
+        // The request may hold memory for its body, for its decompressor, or both. They share one account.
+        let Some(any_reservation) = self.reservation.as_ref().or(for_decompression) else {
             // A request without a reservation keeps nobody waiting, so its pace doesn't matter.
             return next_part(body, pause).await;
         };
@@ -274,7 +277,7 @@ impl<'a> BodyMemory<'a> {
         let part = tokio::select! {
             biased;
             part = next_part(body, pause) => part?,
-            () = self.pace.until_too_slow(held_bytes, reservation.account()) => {
+            () = self.pace.until_too_slow(held_bytes, any_reservation.account()) => {
                 let detail = "the request arrives too slowly, and other requests need its memory";
                 return Err(refuse(self.app, detail));
             }
@@ -289,7 +292,8 @@ impl<'a> BodyMemory<'a> {
         let content_length = body.size_hint().exact().map(to_usize);
         let limit = to_usize(limit);
         let pause = self.app.settings().limits.pause.0;
-        // Compression can make a body slightly larger, but never twice as large.
+        // Compression can make data slightly larger, but never twice as large. So a body of more than twice
+        // the limit is too large, whether it is compressed or not.
         if content_length.is_some_and(|bytes| bytes / 2 > limit) {
             return Ok(None);
         }
@@ -338,7 +342,8 @@ impl<'a> BodyMemory<'a> {
     fn next_capacity(&self, received: usize, expected: Option<usize>, limit: usize) -> usize {
         let doubled = received.next_power_of_two();
         let capacity = match expected {
-            // Reserve the rest at once, so that incomplete bodies can't fill the budget.
+            // Reserve the whole body at once. If large bodies grew in steps, they could fill the budget while
+            // none of them has the memory to finish.
             Some(expected) if received > MAX_PIECEMEAL_BYTES => expected,
             Some(expected) => doubled.min(expected),
             None => {
@@ -383,8 +388,9 @@ impl Pace {
     /// Completes once the client of a request that holds `held_bytes` has sent too little in a period, while
     /// other requests are waiting for memory.
     async fn until_too_slow(&mut self, held_bytes: usize, account: &Account) {
-        // At this pace, the body fills its memory within `MAX_PERIODS`.
-        let min_bytes_per_period = held_bytes / COPIES / MAX_PERIODS;
+        // The memory is for `COPIES` copies of the body, which must arrive within `MAX_PERIODS`.
+        let body_bytes = held_bytes / COPIES;
+        let min_bytes_per_period = body_bytes / MAX_PERIODS;
         loop {
             let received = self.finish_period().await;
             if received < min_bytes_per_period && account.is_contended(purpose(held_bytes)) {
@@ -412,8 +418,11 @@ fn start_ticking() -> Interval {
     timer
 }
 
-/// Decompresses a small body once to verify it, and returns the body unchanged. A checksum comes after the
-/// data, so a caller that publishes while it decompresses would otherwise store damaged events.
+/// Verifies a small compressed body by decompressing it once. Returns the body, still compressed. Any other
+/// body is returned unchecked.
+///
+/// The checksum comes after the data. Without this check, a caller that publishes while it decompresses would
+/// store damaged events before it sees the checksum.
 pub(super) async fn verify_compression(
     app: &App,
     pipeline: &str,
@@ -487,11 +496,14 @@ fn timed_out(pause: Duration) -> ApiError {
 /// Reserves memory for the buffers of the connection that forwards a request to the leader. The reservation
 /// lasts until the body has been sent. The body itself is streamed.
 pub(super) fn reserve_forwarded(app: &App, caller: Caller, body: Body) -> Result<Body, ApiError> {
-    let queued = body.size_hint().exact().unwrap_or(u64::MAX).min(MAX_SMALL_BYTES as u64) as usize;
-    let reserved = app.memory.client(caller.address).try_reserve(Use::Connections, CONNECTION_BYTES + queued);
+    let body_bytes = body.size_hint().exact().unwrap_or(u64::MAX);
+    let buffered_bytes = body_bytes.min(MAX_SMALL_BYTES as u64) as usize;
+    let reserved =
+        app.memory.client(caller.address).try_reserve(Use::Connections, CONNECTION_BYTES + buffered_bytes);
     let reservation =
         reserved.ok_or_else(|| refuse(app, "the server has no memory to forward this request now"))?;
-    // The closure only owns the reservation. Unlike other adapters, `map_err` preserves the body's length.
+    // Move the reservation into a closure, so that it lives as long as the body. `map_err` serves only to
+    // hold that closure: unlike other adapters, it preserves the body's length.
     Ok(Body::new(body.map_err(move |error| {
         let _held = &reservation;
         error
@@ -523,6 +535,7 @@ pub(super) fn with_reservation(
 ) -> Response {
     let account = reservation.account().clone();
     let reserved = Arc::new(Reserved { body, _reservation: Some(reservation) });
+    // The body owns the reservation. The weak reference lets the connection see whether it is still unsent.
     head.extensions.insert(Unsent { body: Arc::downgrade(&reserved), account });
     Response::from_parts(head, Bytes::from_owner(SharedBody(reserved)).into())
 }

@@ -78,10 +78,11 @@ impl Capacity {
     /// `old` is the definition that `new` replaces.
     pub(super) fn check(&self, new: &Definition, old: Option<&Definition>) -> Result<(), Problem> {
         let Some(files) = max_files() else { return Ok(()) };
-        let needed = idle_files(new).saturating_sub(old.map_or(0, idle_files));
+        let additional = idle_files(new).saturating_sub(old.map_or(0, idle_files));
         let reserved = self.reserved();
+        // This many files must stay free for connections and active pipelines.
         let headroom = (files / 16).clamp(32, 512);
-        if needed == 0 || reserved + needed + headroom <= files {
+        if additional == 0 || reserved + additional + headroom <= files {
             return Ok(());
         }
         Err(Problem::new(format!(
@@ -115,12 +116,13 @@ impl Capacity {
     /// Returns how many connections can be opened with the file descriptors that pipelines don't need.
     pub(super) fn max_connections(&self) -> usize {
         let Some(files) = max_files() else { return usize::MAX };
-        let Some(Allowance { active, .. }) = self.scarcest() else { return usize::MAX };
+        let Some(Allowance { active: allowed_active, .. }) = self.scarcest() else { return usize::MAX };
         let reserved_files = self.reserved();
-        // Each pipeline reserves at least one file, so there are no more pipelines than reserved files.
+        // Leave files only for as many streams as can really be active. Each pipeline reserves at least one
+        // file, so there are no more pipelines than reserved files.
         let max_pipelines = reserved_files;
         // A pipeline has two streams that can be active: its events and its dead letters.
-        let max_active_streams = active.min(2 * max_pipelines);
+        let max_active_streams = allowed_active.min(2 * max_pipelines);
         let used = SERVER_FILES + reserved_files + max_active_streams * FILES_PER_ACTIVE;
         files.saturating_sub(used).max(MIN_CONNECTIONS)
     }
@@ -129,13 +131,13 @@ impl Capacity {
 /// Returns how many files a pipeline may keep open while it is idle. An idle dead-letter stream has no open
 /// file.
 fn idle_files(definition: &Definition) -> usize {
-    let stages = definition.stages.keys().map(|name| match kind_name(definition, name) {
+    let stage_files = definition.stages.keys().map(|name| match kind_name(definition, name) {
         "file" | "http" | "nats" => 1,
         "exec" => 3,
         _ => 0,
     });
     let stream_files = 1;
-    stream_files + stages.sum::<usize>()
+    stream_files + stage_files.sum::<usize>()
 }
 
 /// Raises the soft limit of open files to the hard limit, or else to a smaller value. If every attempt fails,

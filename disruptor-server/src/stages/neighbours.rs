@@ -55,6 +55,7 @@ pub(crate) struct Membership {
 impl Drop for Membership {
     fn drop(&mut self) {
         let mut open = self.neighbours.open();
+        // A newer pipeline with the same name may have replaced the entry. It has another number, and stays.
         if open.get(&self.name).is_some_and(|neighbour| neighbour.number == self.number) {
             open.remove(&self.name);
         }
@@ -86,6 +87,7 @@ impl Neighbours {
         check(definition, self.hides_names(), |name| open.get(name).map(|neighbour| &neighbour.targets))?;
         // Relaxed: the numbers only have to differ.
         let number = self.count.fetch_add(1, Ordering::Relaxed);
+        // Stages may not publish to a service's pipelines. They get the reason instead of the inlet.
         let inlet = match crate::services::write_protection(definition) {
             Some(problem) => Err(problem.text),
             None => Ok(inlet),

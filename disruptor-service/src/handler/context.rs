@@ -149,6 +149,7 @@ impl Context {
     /// the inputs that only your scheduled calls, follow-up calls and other services may have.
     #[must_use]
     pub fn is_from_client(&self) -> bool {
+        // A timer fires with the header of a later entry, which isn't its cause.
         self.header.has(Header::FROM_CLIENT) && self.firing.is_none()
     }
 
@@ -317,13 +318,14 @@ impl Context {
     fn set_timer_nanos(&mut self, id: u64, due: u64) {
         // The timer that this one replaces may have been part of a chain.
         self.depths.remove(&id);
-        if !self.header.has(Header::STRICT) {
-            // An entry from an earlier release keeps the rule under which it was answered: an overdue timer
-            // waits for a later entry.
+        let is_from_earlier_release = !self.header.has(Header::STRICT);
+        if is_from_earlier_release {
+            // That release made an overdue timer wait for a later entry, and a replay must do the same.
             self.replace_timer(id, due.max(self.just_after_now()));
             return;
         }
         match self.firing {
+            // The handler of the timer `setter` is running, and sets a timer that is due no later than it.
             Some(setter) if due <= setter.due => self.chain_timer(id, setter),
             _ => self.replace_timer(id, due),
         }
@@ -373,7 +375,8 @@ impl Context {
     pub fn schedule<I: Encode + 'static>(&mut self, id: u64, due: SystemTime, input: &I) {
         self.check_workers("schedule");
         let encoded = self.encode_scheduled(input);
-        // If the call is overdue, this worker's time stays here until the call arrives.
+        // Remember the current time. If the call is already overdue, this worker's time stands still at
+        // `clock` until the call has come back through the log.
         self.timers.clock = self.header.time;
         match encoded {
             Ok(bytes) => {
@@ -401,8 +404,8 @@ impl Context {
         let is_in_scheduled_call = self.header.has(Header::SCHEDULED);
         let latest_arrived_due = self.timers.arrived;
         if is_in_scheduled_call && wanted <= latest_arrived_due {
-            // Calls that schedule one another without moving on in time could keep all clients waiting
-            // forever.
+            // A scheduled call is scheduling another, no later than one that has already arrived. Due calls
+            // come before the clients' calls, so such a chain could keep the clients waiting forever.
             return self.just_after_now();
         }
         wanted
@@ -460,8 +463,8 @@ impl Context {
     /// Adds an event for the output stream to the entry's outputs, or returns why it can't be stored.
     #[inline]
     fn add_event(&mut self, key: Option<&str>, event: &(impl Encode + ?Sized)) -> Result<(), String> {
-        // Check that the event reads back the same, unless the entry is from an earlier release, or a leader
-        // has checked it already.
+        // Check that the event reads back the same. An entry from an earlier release isn't `STRICT`, and is
+        // exempt. An entry is `CHECKED` if a leader has done this check already.
         let needs_check = self.header.has(Header::STRICT) && !self.header.has(Header::CHECKED);
         let buffer = &mut self.buffer;
         let encoded =

@@ -120,10 +120,11 @@ impl<'a, D: Declaration> World<'a, D> {
             Step::Wait(millis) => self.wait_until(self.clock.saturating_add(nanos(millis)), report)?,
             Step::Outage(millis) => self.clock = self.clock.saturating_add(nanos(millis)),
             Step::Snapshot => self.snapshot(report)?,
-            Step::Crash(entries) => {
+            Step::Crash(entries_to_repeat) => {
                 report.restarts += 1;
                 self.leader = self.restart()?;
-                self.take_over(self.end().saturating_sub_unsigned(*entries))?;
+                // The effects of the last entries may run again.
+                self.take_over(self.end().saturating_sub_unsigned(*entries_to_repeat))?;
             }
             Step::Follow => self.follow()?,
             Step::Failover(millis) => self.fail_over(nanos(millis), report)?,
@@ -133,6 +134,7 @@ impl<'a, D: Declaration> World<'a, D> {
             }
             Step::Upgrade | Step::Service(_) | Step::Send(..) | Step::Arrive(_) => {}
             Step::Pause => {
+                // Replay the whole log a real second later, to catch a handler that reads the system's clock.
                 std::thread::sleep(PAUSE);
                 self.twin = self.checks.start(&self.disk, None)?;
                 self.twin.follow(&self.disk.log, self.disk.log.len() as Sequence)?;
@@ -196,7 +198,8 @@ impl<'a, D: Declaration> World<'a, D> {
         Ok(())
     }
 
-    /// Lets the standby catch up.
+    /// Logs how far the clients have received their sessions' messages, and lets the standby catch up. The
+    /// effects of all entries count as done from then on.
     fn follow(&mut self) -> Result<(), Found> {
         let received = lock(self.leader.machine.sessions()).take_received(usize::MAX);
         if !received.is_empty() {
@@ -214,6 +217,7 @@ impl<'a, D: Declaration> World<'a, D> {
         let joined = self.restart()?;
         self.leader = std::mem::replace(&mut self.standby, joined);
         self.clock = self.clock.saturating_sub(behind_nanos);
+        // The old leader may not have run the last entry's effects.
         self.take_over(self.end() - 1)
     }
 
@@ -240,6 +244,7 @@ impl<'a, D: Declaration> World<'a, D> {
         self.close_sessions(report)?;
         if let Some(new_id) = self.try_connect(client, &caller)? {
             self.open_session(new_id, &caller, report)?;
+            // Now the client has a session to connect to.
             self.try_connect(client, &caller)?;
         }
         Ok(self.clients.origin(client))
@@ -330,11 +335,11 @@ impl<'a, D: Declaration> World<'a, D> {
     }
 
     /// Lets a new leader catch up with the log, and take over the effects and the sessions. The old leader
-    /// had run the effects at least up to the sequence `effects_reached`.
+    /// had run the effects of at least the entries below `effects_reached`.
     fn take_over(&mut self, effects_reached: Sequence) -> Result<(), Found> {
         self.effects_done = self.effects_done.max(effects_reached);
-        // A machine runs no effects until it leads, so only the entries from `effects_done` on run them
-        // again.
+        // A machine runs effects only while it leads. So apply the entries whose effects are done first, then
+        // make it lead, and then apply the rest.
         self.leader.follow(&self.disk.log, self.effects_done)?;
         self.leader.machine.lead();
         self.leader.follow(&self.disk.log, self.disk.log.len() as Sequence)?;

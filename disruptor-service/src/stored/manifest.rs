@@ -180,8 +180,8 @@ impl Manifest {
     /// replay from an earlier snapshot doesn't lead to the current states.
     pub(crate) fn moved_at(&self) -> Sequence {
         let workers_changed_at = self.stages.iter().map(|stage| stage.resharded_at).max().unwrap_or(0);
-        // Not every change of workers moves states. One that does also raises `replays_from` to its own
-        // sequence, so no move can be later than either of the two.
+        // The manifest has no field for a move. But a move sets both `resharded_at` and `replays_from` to its
+        // sequence. Other changes may raise either of them, so the lower one is the better estimate.
         workers_changed_at.min(self.replays_from)
     }
 
@@ -193,15 +193,18 @@ impl Manifest {
     }
 
     /// Returns the sequence after which a run's snapshots must have the same hashes as the leader's. `first`
-    /// is the run's first entry. If the run's states may differ from the leader's, the result is
-    /// [`UNRECORDED`], so that no snapshot is compared.
+    /// is the run's first entry.
+    ///
+    /// If the run's states may differ from the leader's, no snapshot is compared. The result is then
+    /// [`UNRECORDED`], the highest sequence.
     pub(crate) fn first_compared_snapshot(&self, first: Sequence) -> Sequence {
         if self.shares_states(first) { self.hashes_from } else { UNRECORDED }
     }
 
-    /// Lowers every sequence in the manifest to at most `end`, the end of the log. So each change that is
-    /// still `UNRECORDED` takes effect there. A recorded change moves only if the log has become shorter
-    /// since.
+    /// Makes each change that is still `UNRECORDED` take effect at `end`, the end of the log.
+    ///
+    /// `UNRECORDED` is the highest sequence, so this lowers every sequence to at most `end`. That also moves
+    /// a recorded change back if the log has become shorter since.
     pub(crate) fn recorded_at(mut self, end: Sequence) -> Self {
         let of_stages = self.stages.iter_mut().flat_map(|stage| [&mut stage.first, &mut stage.resharded_at]);
         let own = [
@@ -220,6 +223,7 @@ impl Manifest {
 
     /// Returns true if stages that were started under this manifest would run the same under the other.
     pub(crate) fn runs_like(&self, other: &Self) -> bool {
+        // Of an effect, only the id and the name matter. A stateful stage must match in every field.
         let runs_the_same = |(ours, theirs): (&Stage, &Stage)| {
             if ours.is_effect {
                 theirs.is_effect && ours.id == theirs.id && ours.name == theirs.name

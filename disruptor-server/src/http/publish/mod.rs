@@ -120,15 +120,15 @@ pub(super) async fn publish_to(
     let field_bytes = queued_field_bytes(&hosted, &envelope, &events);
     memory.reserve(memory.bytes() + field_bytes).await?;
     if is_dry_run {
-        envelope.check(&hosted, &events, 0)?;
+        let earlier_events = 0;
+        envelope.check(&hosted, &events, earlier_events)?;
         return Ok(StatusCode::NO_CONTENT.into_response());
     }
 
     if envelope.expects_later_event(&hosted) {
-        // The request's condition names an event that this server lacks. It would fail, and tell the client
-        // that the pipeline was replaced. But this server may have lost the lead without knowing it, and the
-        // new leader may have the event, so confirm the lead first. Box this future, so that the futures of
-        // all other requests stay small.
+        // The request's condition names an event that this server lacks. Before the client is told that the
+        // pipeline was replaced, confirm that this server still leads, because a new leader may have the
+        // event. Box this future, so that the futures of all other requests stay small.
         Box::pin(confirm_end(app, pipeline)).await?;
         hosted = find_writable(app, pipeline)?;
     }

@@ -31,8 +31,9 @@ pub(super) async fn store(
     let timeout_seconds = check_wait(hosted, envelope, events)?;
     let (sent, progress) = publish_and_commit(hosted, envelope, events, claim, on_logged).await?;
     let Some(Sent { receipt, .. }) = sent.last() else {
-        // The request has no events, but its key may have been used for some.
-        envelope.check(hosted, events, 0)?;
+        // The request has no events. Still fail if its idempotency key was used for a request that had some.
+        let earlier_events = 0;
+        envelope.check(hosted, events, earlier_events)?;
         return Ok(build!(Published { sequence: hosted.pipeline.stream().committed() - 1 }));
     };
     let mut published = build!(Published { hint: events.hint.map(str::to_owned), ..progress.to_published() });
@@ -85,8 +86,8 @@ async fn wait_for_outcome(
     let Ok(result) = tokio::time::timeout(timeout, outcome).await else { return Ok(None) };
     match result {
         Ok(outcome) => Ok(Some(outcome)),
-        // The pipeline has closed. The event is stored, so only a request that is safe to repeat may be told
-        // to retry, which gets it the outcome.
+        // The pipeline has closed, but the event is stored. An error makes the client retry, and so learn the
+        // outcome. Unless the request is idempotent, that retry would store the event twice.
         Err(error) if is_idempotent => Err(error.into()),
         Err(_) => Ok(None),
     }

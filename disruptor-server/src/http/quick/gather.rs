@@ -28,8 +28,8 @@ pub(super) struct Gather {
 }
 
 impl Gather {
-    /// Calls `advance`, which serves the connection, unless a delayed sync should first give the other
-    /// connections another turn to add their events.
+    /// Calls `advance`, which serves the connection. While this connection is delaying a sync, it may return
+    /// `Pending` instead, so that the other connections get another turn to add their events to that sync.
     pub(super) fn poll<T>(
         &mut self,
         context: &mut Context<'_>,
@@ -67,6 +67,8 @@ impl Gather {
     /// Counts a request that this connection has started, and notes whether other connections are active.
     pub(super) fn count_request(&mut self) {
         self.has_company = self.have_others_started();
+        // That call has set `seen` to the thread's count. Add this request to both, so that it doesn't look
+        // like another connection's later.
         self.seen = self.seen.wrapping_add(1);
         REQUESTS.set(self.seen);
     }

@@ -117,14 +117,14 @@ impl Tail {
 
     /// Records what has been published so far.
     fn record_published(&self, known: &mut Known) {
-        let Reading { decoder, events, published, checksum, .. } = &self.reading;
+        let Reading { decoder, events: events_read, published, checksum, .. } = &self.reading;
         known.published = *published;
         if let Some(csv_schema) = decoder.schema() {
             known.schema = Some(csv_schema);
         }
-        // `checksum` covers the `events` that were read. Those are fewer than the published ones while the
-        // file is read a second time, and the events that are published already are being skipped.
-        if events == published {
+        // `checksum` covers the events that were read. When a file is read a second time, those are at first
+        // fewer than the published ones, so the checksum fits only once the reading has caught up.
+        if events_read == published {
             known.published_checksum = Some((*published, *checksum));
         }
     }
@@ -166,7 +166,8 @@ fn restore_decoder(
     if known.consumed() == 0 {
         return Ok(());
     }
-    // The position is stored either as an offset at which a decoder can resume, or as bytes to replay.
+    // The position is the greater of two numbers: `offset`, at which a decoder can resume, and `replay`, the
+    // bytes that it must decode again. A CSV file is always decoded from its start.
     let is_stored_as_offset = known.offset >= known.replay;
     let can_skip = is_stored_as_offset && options.format != Format::Csv;
     // Skipping needs the stored checksum, because only decoding would compute it again.

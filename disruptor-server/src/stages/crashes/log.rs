@@ -60,6 +60,7 @@ impl Place {
 
     fn decode(record: &[u8; RECORD_BYTES]) -> Option<Self> {
         let [pipeline, stage, sequence] = decode(record);
+        // No name has the hash 0, which marks an empty record.
         (pipeline != 0).then_some(Self { id: StageId { pipeline, stage }, sequence: sequence.cast_signed() })
     }
 }
@@ -102,6 +103,7 @@ pub(super) fn create(directory: &Path, started: u64, earlier_crashes: u64) -> io
 /// Sets or clears a marker. If the write fails, the server just has less information about a crash when it
 /// restarts.
 pub(super) fn mark(file: &File, slot: usize, place: Option<Place>) {
+    // The markers follow the record for a fatal signal.
     let offset = FATAL_OFFSET + (1 + slot) * RECORD_BYTES;
     let _ = file.write_all_at(&place.map_or([0; RECORD_BYTES], Place::encode), offset as u64);
 }

@@ -119,7 +119,7 @@ impl<D: Declaration> Run<D> {
     /// Takes the run's last snapshot, and has the collector log its remaining hashes.
     fn write_snapshot_and_hashes(&mut self, ports: &Ports, deadline: Option<Instant>) {
         self.ask_for_new_hashes(ports);
-        // The time that an earlier snapshot's replay takes doesn't count against the deadline.
+        // An earlier snapshot may still be replaying the log. Extend the deadline by the wait for it.
         let replay_time = self.wait_for_snapshot_replay(ports);
         let deadline = deadline.and_then(|deadline| deadline.checked_add(replay_time));
         self.write_last_snapshot(ports, deadline);
@@ -136,7 +136,8 @@ impl<D: Declaration> Run<D> {
     /// Waits while a snapshot in progress replays the log to compute its states. Returns how long that took.
     fn wait_for_snapshot_replay(&mut self, ports: &Ports) -> Duration {
         let wait_began = Instant::now();
-        // No deadline: a replay gives up at its next entry, but can't be interrupted while it loads states.
+        // Wait without a deadline, because a replay can't be interrupted while it loads states. After that,
+        // it gives up at its next entry.
         self.wait(None, FollowUps::Write, &|| !ports.is_replaying.get());
         wait_began.elapsed()
     }

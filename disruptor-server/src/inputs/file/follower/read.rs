@@ -82,8 +82,8 @@ fn has_partial_event(tail: &Tail) -> bool {
     !tail.reading.decoder.is_settled()
 }
 
-/// Tells the decoder that no more data is available for now. If the rest of its partial event can't be
-/// expected, because the file is idle or a row is stuck, the decoder treats the event as complete.
+/// Tells the decoder that no more data is available for now. If the file is idle or a row is stuck, the rest
+/// of the partial event probably won't come, so the decoder treats the event as complete.
 fn decode_partial_event(tail: &mut Tail, is_idle: bool) {
     // A row with an unclosed quote would never end, even while more rows are appended. After `IDLE_TIME`,
     // flush the decoder so that it reports the error.
@@ -259,14 +259,15 @@ impl Follower {
             tail.file = Some(content.file);
             self.tails.insert(number, tail);
         } else if has_partial_event(&tail) {
-            // Close the file, unless it is only held open and has no name that the input could open again.
+            // Close the file if the input can open it again. A held file was moved away or deleted, so only
+            // this handle still reaches it.
             tail.file = if entry.is_held() { Some(content.file) } else { None };
             self.tails.insert(number, tail);
         }
     }
 
-    /// Whether a file stays open until the next scan. The one file that the input names always does. Any
-    /// other does while it isn't idle and the limit of open files allows it.
+    /// Whether a file stays open until the next scan. If the input names a single file, that file always
+    /// stays open. Other files stay open while they aren't idle, up to `MAX_OPEN_FILES`.
     fn stays_open(&self, entry: &Entry, is_idle: bool) -> bool {
         let is_single_file = entry.is_named() && self.selector.single_file().is_some();
         is_single_file || (!is_idle && self.tails.len() < MAX_OPEN_FILES)
