@@ -83,7 +83,7 @@ impl<'a> Check<'a> {
         core.hurry();
         let committed = register_check(core);
         let has_untracked = committed < end_of_untracked(&queue, tracked_from);
-        // This is the stream's last event. For a condition with a key, `look_up` replaces it below.
+        // This is the last committed event. For a condition with a key, `look_up` replaces it below.
         let actual = if committed > 0 { Some(committed - 1) } else { None };
         // Build the `Check` before the lookup. If the lookup fails, its `drop` then undoes `register_check`.
         let mut check = Self { core, queue, condition, committed, actual, first_retained: 0, has_untracked };

@@ -34,7 +34,7 @@ impl Lease {
     }
 
     /// Fails if another server may lead the pipeline by now. This may wait for the other servers. A pipeline
-    /// that Raft doesn't replicate always passes.
+    /// that Raft doesn't replicate passes, unless this server is stopping.
     pub(crate) fn check(&mut self) -> Result<(), Failure> {
         let Some(pipeline) = &self.pipeline else { return Ok(()) };
         let Some(cluster) = self.neighbours.relay.get() else { return Ok(()) };

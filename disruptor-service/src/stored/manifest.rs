@@ -181,7 +181,7 @@ impl Manifest {
     pub(crate) fn moved_at(&self) -> Sequence {
         let workers_changed_at = self.stages.iter().map(|stage| stage.resharded_at).max().unwrap_or(0);
         // The manifest has no field for a move. But a move sets both `resharded_at` and `replays_from` to its
-        // sequence. Other changes may raise either of them, so the lower one is the better estimate.
+        // sequence. Other changes may raise either of them, but no move is later than the lower one.
         workers_changed_at.min(self.replays_from)
     }
 
