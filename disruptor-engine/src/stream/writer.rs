@@ -160,6 +160,7 @@ impl Writer {
     pub(super) fn run(self, activity: Option<&mut Activity>) -> Result<Stopped, String> {
         let queue = Arc::clone(&self.queue);
         // A panic counts as a failure of the journal: recovery then reads from the disk what is stored.
+        // The panic's message has been printed already.
         let stopped = catch_unwind(AssertUnwindSafe(|| self.write_until_stopped(activity)));
         // However the writer has stopped, nobody will write this queue's events any more.
         queue.abandon();

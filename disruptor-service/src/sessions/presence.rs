@@ -49,7 +49,7 @@ pub(super) enum Verdict {
 impl Record {
     /// Describes the end of this session to a client that has received this many messages.
     pub(super) fn ending(&self, reason: CloseReason, received: u64) -> Ending {
-        // `Lost` means that the client has messages that this log lacks, so the two counts can't be compared.
+        // With `Lost`, the client may have messages that this log lacks, so the counts can't be compared.
         let missed = if reason == CloseReason::Lost { None } else { self.sent.checked_sub(received) };
         Ending { reason: Some(reason), missed }
     }

@@ -136,8 +136,8 @@ impl Facts<'_> {
             return false;
         }
         let replaces_absent_voter = voters.iter().any(|voter| self.members.all[voter].is_same_server(server));
-        // An absent voter is removed only while the number of voters is even. A new server would make that
-        // number odd, so it waits for the removal.
+        // The list of pipelines can spare an absent voter only while its number of voters is even. A new
+        // server would make that number odd, so it waits for the removal.
         replaces_absent_voter || !self.awaits_removal(voters)
     }
 
