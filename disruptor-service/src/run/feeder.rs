@@ -521,8 +521,8 @@ impl<D: Declaration> Feeder<D> {
         self.note_slot();
     }
 
-    /// Keeps `last_call` at the latest call, and ends the effects' batch early before a skipped call or a
-    /// snapshot. `header` belongs to the slot that was just filled.
+    /// Keeps `last_call` at the latest call, and ends the effects' batch early before a snapshot, or before
+    /// a call that an effect skips. `header` belongs to the slot that was just filled.
     #[inline(always)]
     fn track_effect_batch<'s>(&self, header: &'s mut Header, last_call: &mut Option<&'s mut Header>) {
         if header.is_call() {

@@ -243,7 +243,7 @@ impl Standby<'_> {
         if !has_caught_up {
             return false;
         }
-        // If the disk has room again, this call makes the node give up its reserve of disk space. The stream
+        // If the disk has room again, this call makes the node stop using its reserve of space. The stream
         // can still fill that reserve until it is reopened.
         let has_room_again = self.node.check_room();
         has_room_again || self.node.healing.is_due_on_standby()
@@ -500,7 +500,7 @@ impl Standby<'_> {
     /// most ten times in a lease.
     async fn acknowledge(&mut self, can_lead: bool) {
         let checkpoint = &self.copy.checkpoint;
-        // The leader learns this replica's end only if it has caught up with the term, and follows the log.
+        // This replica reports its end only if it has caught up with the term, and follows the log.
         let reports_end = checkpoint.is_ranked() && !self.is_detached;
         let ack = Ack {
             node: self.node.own_name().to_owned(),

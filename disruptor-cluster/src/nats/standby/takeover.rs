@@ -335,9 +335,9 @@ impl Standby<'_> {
         };
         let candidate = self.show_candidate(is_rebuild);
         let lease = self.node.lease();
-        // Wait longer if the result depends on the other replicas' votes.
-        let needs_votes = candidate.has_quorum() || is_rebuild;
-        let timeout = if needs_votes { lease / 3 } else { lease / 15 };
+        // Wait longer if the candidate needs the votes of a majority, or of all voters.
+        let needs_many_votes = candidate.has_quorum() || is_rebuild;
+        let timeout = if needs_many_votes { lease / 3 } else { lease / 15 };
         let responses = candidate.poll(&self.node.rpc, timeout).await;
         self.end_poll(&responses);
         Ok(PollResult { candidate, responses, last_record })
