@@ -42,7 +42,8 @@ pub(crate) fn decide<'a>(
     if let Some(leader) = latest_leader_of_history(others, history) {
         return Step::Follow(leader);
     }
-    // The cluster's leader has another history. A replica that has applied nothing gives up its own for it.
+    // If the cluster has a leader, that leader has another history. A replica that has applied nothing then
+    // gives up its own history.
     if !own.has_applied && cluster_leader.is_some() {
         return Step::Forget;
     }
