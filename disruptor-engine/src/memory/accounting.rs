@@ -182,7 +182,7 @@ impl Accounting {
         if is_always_granted {
             return true;
         }
-        // For fairness, the owners (a pipeline and a client) must leave as much free as they hold on average.
+        // For fairness, half of what the owners (the pipeline and the client) hold together must stay free.
         // So one client on one pipeline gets at most about half of a share.
         let left_free = held_by_owners / 2;
         self.needed_room(purpose, to).saturating_add(used_by_others + left_free) <= self.allowance(purpose)

@@ -84,8 +84,8 @@ pub(super) fn delivery_id(source: &str, event: &Event<'_>) -> String {
     let Some(id) = id_from_routing else {
         return format!("{source}/{}/{time:x}", event.sequence);
     };
-    // An event that was routed here keeps its original time, which other events of its batch may share. The
-    // time then doesn't tell them apart, so add a hash of the event's id.
+    // An event that was routed here keeps its original time, which other events of its batch may share. One
+    // of them could get the same sequence in a recreated pipeline, so add a hash of the event's id.
     let digest = u64::from_be_bytes(*Sha256::digest(id).first_chunk().expect("it has 32 bytes"));
     format!("{source}/{}/{time:x}/{digest:x}", event.sequence)
 }

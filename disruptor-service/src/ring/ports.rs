@@ -385,7 +385,7 @@ impl Ports {
                     calls.extend(offer.calls);
                     offer.later
                 }
-                // The worker has no offer, or an outdated one.
+                // The worker has no offer, or no call that is due.
                 _ => port.due().call,
             };
             others_due_at = others_due_at.min(first_unlisted_call_at);

@@ -87,7 +87,7 @@ impl Cluster {
     fn replicate_service_log(&self, local: Arc<Hosted>, configured: &Definition) -> Result<(), Refusal> {
         let mut replicated = local.pipeline.spec().clone();
         replicated.consistency = configured.consistency;
-        // The conversion reopens the stream, so no handle may remain.
+        // The conversion closes and replaces the local pipeline, so don't keep it alive here.
         drop(local);
         self.change(&replicated, None, HANDOVER_TIMEOUT).map(drop)
     }

@@ -258,8 +258,8 @@ impl Program {
 
     /// Waits a few milliseconds for output. Returns false, without waiting, if the deadline has passed.
     fn back_off(&self, round: u32, deadline: Instant) -> Result<bool, Trouble> {
-        // No pipe signals that the program has blocked, so the caller must poll. The delay grows by 1 ms in
-        // each round, and starts over every `YIELDING_ROUNDS`, so it is short right after the yielding.
+        // No pipe signals that the program has blocked, so the caller must poll. The delay grows from 1 ms to
+        // 20 ms. It starts over every `YIELDING_ROUNDS`, so it is short right after the yielding.
         let millis = u64::from(round % YIELDING_ROUNDS).clamp(1, 20);
         let delay = Duration::from_millis(millis);
         let has_input = false;

@@ -175,6 +175,7 @@ impl Ledger {
         mut is_in_stream: impl FnMut(&Stamp) -> io::Result<Option<bool>>,
     ) -> io::Result<Vec<Entry>> {
         let mut own = Vec::new();
+        // Retention removes the oldest events first, so the newer files help to judge the older ones.
         let newest_first = entries.into_iter().rev();
         for entry in newest_first {
             let owns_newer_file = !own.is_empty();

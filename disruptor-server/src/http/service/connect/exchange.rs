@@ -477,7 +477,7 @@ impl<'a> Exchange<'a> {
         let is_due = self.silence.for_heartbeats().is_some_and(|silence| at_next_tick > silence / 3);
         if is_due && self.socket.backlog().is_none() {
             self.since_heartbeat = Duration::ZERO;
-            // The client resumes its calls from this sequence. It is -1 if the token may only query.
+            // This precedes all calls that the client sends from now on. A token that may only query gets -1.
             let sequence = self.calls.as_ref().map_or(-1, |calls| calls.processed());
             Frame::Heartbeat { sequence }.encode(self.socket.outgoing());
             return self.send(context).map(drop);
@@ -491,7 +491,7 @@ impl<'a> Exchange<'a> {
         if self.end.is_none() && self.socket.hoards_memory() {
             self.finish(refuse(&self.peer.app, "other requests need the memory of this connection").into());
         }
-        // A connection with heartbeats ends if no majority confirms this leader in time.
+        // On Raft, a connection with heartbeats ends if no majority confirms this leader in time.
         if let Some(allowed_silence) = self.silence.for_leadership() {
             leadership::confirm(self.peer, allowed_silence)?;
         }
