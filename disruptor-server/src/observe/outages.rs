@@ -12,9 +12,8 @@ use crate::cluster::Cluster;
 use crate::pipelines::Pipelines;
 use crate::util::lock;
 
-/// How long a replicated pipeline may be without a leader before that counts as an outage. This is twice the
-/// default lease. Without a grace period, a load balancer would drop all servers at once during every
-/// handover.
+/// How long a replicated pipeline may be without a leader before that counts as an outage. Without a grace
+/// period, a load balancer would drop all servers at once during every handover.
 const GRACE_TIME: Duration = Duration::from_secs(3);
 
 /// A placeholder for all replicated pipelines while the server can't retrieve their names. No pipeline has
