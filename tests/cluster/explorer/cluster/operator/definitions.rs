@@ -195,6 +195,8 @@ impl Cluster {
         self.finish_deletions().await?;
         for pipeline in self.streams_that_are(Existence::Deleted) {
             let definition = self.definition(&pipeline).to_string();
+            // A creation that fails may still take effect, and a mend ends the attempts before one succeeds.
+            self.model.borrow_mut().log(&pipeline).existence = Existence::Unknown;
             self.require(async || self.check_accepts(format!("POST {API}"), &definition).await).await?;
             self.note_created(&pipeline, true);
         }
