@@ -106,11 +106,25 @@ impl Site {
         }
     }
 
-    /// Returns the directories of this replica's logs, under its current and former ids. Errors in listing
-    /// them are ignored.
+    /// Returns the directories of this replica's logs, under its current and former ids. The result is empty
+    /// if they can't be listed.
     pub(crate) fn logs(&self) -> Vec<PathBuf> {
-        let entries = fs::read_dir(self.raft()).into_iter().flatten().flatten();
-        let logs = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("log-"));
-        logs.map(|entry| entry.path()).collect()
+        self.try_logs().unwrap_or_default()
+    }
+
+    /// Like [`logs`](Self::logs), for a caller that removes files if there is no log.
+    pub(crate) fn try_logs(&self) -> io::Result<Vec<PathBuf>> {
+        let entries = match fs::read_dir(self.raft()) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+            entries => entries?,
+        };
+        let mut logs = Vec::new();
+        for entry in entries {
+            let entry = entry?;
+            if entry.file_name().to_string_lossy().starts_with("log-") {
+                logs.push(entry.path());
+            }
+        }
+        Ok(logs)
     }
 }

@@ -361,11 +361,13 @@ impl Site {
 
     /// Moves the log from a prepared replica back to this one, if only the prepared one has it.
     fn take_log_back(&self, prepared: &Self) -> io::Result<()> {
-        let Some(replica) = prepared.stored_replica()? else { return Ok(()) };
-        let moved_log = prepared.raft().join(log_name(replica));
-        let own_log = self.raft().join(log_name(replica));
-        if moved_log.try_exists()? && !own_log.try_exists()? {
-            files::rename(&moved_log, &own_log)?;
+        // The prepared replica's checkpoint names the log too, but it may be damaged or missing.
+        for moved_log in prepared.try_logs()? {
+            let name = moved_log.file_name().expect("a listed directory has a name");
+            let own_log = self.raft().join(name);
+            if !own_log.try_exists()? {
+                files::rename(&moved_log, &own_log)?;
+            }
         }
         Ok(())
     }

@@ -120,13 +120,20 @@ async fn a_half_restarted_replica_that_is_moved_back_keeps_its_log() {
     let next = site.raft().join("next");
     let checkpoint = site.checkpoint_path();
     let next_checkpoint = next.join(checkpoint.strip_prefix(&site.directory).expect("it is inside"));
-    fs::create_dir_all(next.join("raft")).expect("created");
-    fs::copy(&checkpoint, next_checkpoint).expect("copied");
-    fs::rename(&log, next.join("raft").join(log_name(replica))).expect("moved");
+    for state in ["intact", "damaged", "missing"] {
+        fs::create_dir_all(next.join("raft")).expect("created");
+        if state != "missing" {
+            fs::copy(&checkpoint, &next_checkpoint).expect("copied");
+        }
+        if state == "damaged" {
+            fs::write(&next_checkpoint, b"damaged").expect("written");
+        }
+        fs::rename(&log, next.join("raft").join(log_name(replica))).expect("moved");
 
-    let store = site.open(Repair::Nothing, &mut drop).expect("opened");
-    assert_eq!(store.replica, replica);
-    assert!(log.join("marker").exists());
-    assert!(!next.exists());
-    store.close(|| ());
+        let store = site.open(Repair::Nothing, &mut drop).expect("opened");
+        assert_eq!(store.replica, replica, "the prepared checkpoint is {state}");
+        assert!(log.join("marker").exists(), "the prepared checkpoint is {state}");
+        assert!(!next.exists());
+        store.close(|| ());
+    }
 }
