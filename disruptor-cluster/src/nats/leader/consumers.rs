@@ -1,0 +1,59 @@
+//! How a leader sends the consumers' progress, states and notes, which wait in its backlog.
+
+use super::{Content, Leading, LoggedNotes};
+use crate::Error;
+use crate::nats::record::Record;
+
+impl Leading<'_> {
+    /// Adds the consumers' progress and saved states to the backlog.
+    pub(super) fn gather(&mut self) -> Result<(), Error> {
+        self.gathered_notes = self.notes.saved();
+        let size = self.record_size();
+        self.backlog.gather(self.source, size, self.node.cluster.settings().keep)
+    }
+
+    /// Whether the consumers' progress may be added to the backlog now.
+    pub(super) fn may_gather(&self) -> bool {
+        // The progress is gathered for the last time when the closed stream has been read to its end.
+        let is_stream_exhausted = self.has_all;
+        // Until the backlog is empty, the source keeps just the latest state and position of each consumer,
+        // which bounds memory use.
+        self.backlog.is_empty() && !is_stream_exhausted
+    }
+
+    /// Sends the backlog's next record, if it has one and a record may be sent now.
+    pub(super) async fn send_backlog_record(&mut self) -> Result<(), Error> {
+        self.backlog.refill(self.source, self.record_size())?;
+        if self.has_room()
+            && let Some(update) = self.backlog.take(self.source.next_sequence())
+        {
+            let record = Record::from(update);
+            let message = self.encoder.record(&record);
+            self.send(message, Content::Consumers(record), None).await;
+        }
+        Ok(())
+    }
+
+    /// Once the notes that were added to the backlog have all reached the log, tries to commit them.
+    pub(super) async fn commit_gathered_notes(&mut self) -> Result<(), Error> {
+        if self.logged_notes.is_some() {
+            // Earlier notes still wait for their commit. Adding to them would postpone it for as long as new
+            // notes arrive.
+            return Ok(());
+        }
+        let count = self.gathered_notes;
+        let has_new_notes = count > self.sent_notes;
+        if has_new_notes && self.is_backlog_in_log() {
+            self.sent_notes = count;
+            self.logged_notes = Some(LoggedNotes { count, record: self.checkpoint.log });
+            self.commit().await?;
+        }
+        Ok(())
+    }
+
+    /// Whether all records of the backlog have been sent, and none of them is still in flight.
+    fn is_backlog_in_log(&self) -> bool {
+        self.backlog.is_empty()
+            && !self.flights.iter().any(|flight| matches!(flight.content, Content::Consumers(_)))
+    }
+}

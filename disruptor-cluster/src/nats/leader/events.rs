@@ -1,0 +1,80 @@
+//! How a leader sends the stream's events: as one record for each batch, or in chunks.
+
+use disruptor_engine::replica::Batch;
+
+use super::{Content, Leading, MAX_IN_FLIGHT_BYTES, MAX_PARTIAL_RECORDS};
+use crate::Error;
+use crate::nats::record::{Encoder, Record, split_events};
+
+/// A message's overhead beyond its events: the record's header and the NATS headers.
+pub(super) const OVERHEAD_BYTES: usize = 1024;
+
+impl Leading<'_> {
+    /// Whether a record of events may be sent now. Once `MAX_PARTIAL_RECORDS` are in flight, it must be full.
+    pub(super) fn may_send_events(&self) -> bool {
+        let is_stream_exhausted = self.has_all;
+        self.has_room()
+            && !is_stream_exhausted
+            && (self.event_flights() < MAX_PARTIAL_RECORDS || self.has_full_record())
+    }
+
+    /// Sends the next events as one record. If they are too large for that, this only queues their chunks.
+    pub(super) async fn send_events(&mut self) -> Result<(), Error> {
+        let record_size = self.record_size();
+        self.source.read_whole(&mut self.batch, record_size)?;
+        if self.batch.ends().is_empty() {
+            return Ok(());
+        }
+        let message = self.encoder.events(&self.batch);
+        let end = self.batch.end();
+        if self.must_split_batch(message.len(), record_size) {
+            self.event_parts = split_events(message.into(), end, record_size);
+        } else {
+            self.send(message, Content::Events(end), None).await;
+        }
+        if self.batch.size() > MAX_IN_FLIGHT_BYTES {
+            // Free the buffers, which would otherwise keep this size.
+            self.batch = Batch::default();
+            self.encoder = Encoder::default();
+        }
+        Ok(())
+    }
+
+    /// Whether the batch, which is encoded in `message_bytes`, must be sent in chunks.
+    fn must_split_batch(&self, message_bytes: usize, record_size: usize) -> bool {
+        let has_several_events = self.batch.ends().len() > 1;
+        // A batch that is too large may still fit once it is compressed.
+        let exceeds_record_size = self.batch.size() > record_size && message_bytes > record_size;
+        // Several events exceed the size only in a conditional append, which is always read whole.
+        if has_several_events && exceeds_record_size {
+            return true;
+        }
+        // A single event is split only if it doesn't fit into a NATS message. That happens if NATS has
+        // lowered its limit since the event was accepted.
+        let room_for_nats_headers = OVERHEAD_BYTES / 2;
+        message_bytes + room_for_nats_headers > self.max_message_bytes()
+    }
+
+    /// Sends the next queued record of a batch of events that was too large for one record.
+    pub(super) async fn send_event_part(&mut self) {
+        let Some(record) = self.event_parts.pop_front() else { return };
+        let content = match record {
+            // The last record has no events of its own, and its `first` is the sequence after the batch.
+            Record::Events { first, .. } => Content::Events(first),
+            _ => Content::EventPart,
+        };
+        let message = self.encoder.record(&record);
+        self.send(message, content, None).await;
+    }
+
+    fn event_flights(&self) -> usize {
+        self.flights.iter().filter(|flight| matches!(flight.content, Content::Events(_))).count()
+    }
+
+    /// Whether the next record would be full, assuming the same event size as in the previous record.
+    fn has_full_record(&self) -> bool {
+        let waiting_events = (self.source.limit() - self.source.next_sequence()).max(0) as usize;
+        let bytes_per_event = self.batch.size() / self.batch.ends().len().max(1);
+        waiting_events.saturating_mul(bytes_per_event) >= self.record_size()
+    }
+}
