@@ -1,0 +1,46 @@
+//! Whether a stream accepts events, and up to which size.
+
+use std::sync::atomic::Ordering;
+
+use crate::PublishError;
+use crate::lock::lock;
+use crate::stream::StreamCore;
+use crate::stream::journal::journal_options;
+
+/// How much an event can grow when its timer fires. It loses its due time, and gets the id `timer/SEQUENCE`
+/// with its length.
+const MAX_FIRING_GROWTH_BYTES: usize =
+    size_of::<u16>() + "timer/9223372036854775807".len() - size_of::<u64>();
+
+impl StreamCore {
+    /// Checks that replication lets the stream accept events, and returns the maximum size of an event.
+    /// Returns `Unavailable` while `refuse_events` has set a reason.
+    #[inline]
+    pub(super) fn admit(&self) -> Result<usize, PublishError> {
+        // Relaxed: the flag only says whether to take the lock.
+        if self.has_refusal.load(Ordering::Relaxed)
+            && let Some(reason) = lock(&self.refusal).clone()
+        {
+            return Err(PublishError::Unavailable { reason });
+        }
+        // Relaxed: the limit guards no other data.
+        Ok(self.max_event_bytes.load(Ordering::Relaxed))
+    }
+
+    /// Returns the size of the largest event that fits into a segment.
+    pub(super) fn max_storable_bytes(&self) -> usize {
+        journal_options(&self.options).max_event_bytes()
+    }
+
+    /// Returns the size of the largest timer whose event still fits into a segment when it fires.
+    pub(super) fn max_timer_bytes(&self) -> usize {
+        self.max_storable_bytes().saturating_sub(MAX_FIRING_GROWTH_BYTES)
+    }
+
+    pub(crate) fn refuse_events(&self, reason: Option<String>) {
+        let mut refusal = lock(&self.refusal);
+        // Relaxed: the flag only says whether to take the lock.
+        self.has_refusal.store(reason.is_some(), Ordering::Relaxed);
+        *refusal = reason;
+    }
+}

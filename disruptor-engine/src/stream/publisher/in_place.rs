@@ -1,0 +1,76 @@
+//! The fast path, which encodes messages straight into the queue's open batch.
+
+use std::time::Duration;
+
+use disruptor_runtime::Sequence;
+
+use super::encoder::append;
+use crate::memory::Reservation;
+use crate::stream::StreamCore;
+use crate::stream::batch::{Batch, Encoded};
+use crate::stream::queue::{Appender, Queue};
+use crate::{Message, PublishError};
+
+impl StreamCore {
+    /// Encodes the messages into the open batch of the locked queue, and publishes them. Returns the sequence
+    /// of the first event. After an error, the batch has none of the events.
+    #[inline]
+    pub(super) fn append_in_place<'a>(
+        &self,
+        queue: &Queue,
+        mut appender: Appender<'_>,
+        messages: impl ExactSizeIterator<Item = Message<'a>>,
+        max_bytes: usize,
+    ) -> Result<Sequence, PublishError> {
+        let events = messages.len();
+        let first = appender.next_sequence();
+        let batch = appender.batch();
+        match self.fill_in_place(queue, batch, first, messages, max_bytes) {
+            Ok(reservation) => appender.reservation = reservation,
+            Err(error) => {
+                batch.truncate(first);
+                return Err(error);
+            }
+        }
+        // The journal's thread sets the events' time.
+        appender.leave_unstamped(events);
+        let no_linger = Duration::ZERO;
+        Ok(appender.finish(events, no_linger))
+    }
+
+    /// Encodes the messages into the batch, where they begin at the sequence `first`. Returns the reservation
+    /// of their memory, if they need one. After an error, the batch must be truncated.
+    #[inline]
+    fn fill_in_place<'a>(
+        &self,
+        queue: &Queue,
+        batch: &mut Batch,
+        first: Sequence,
+        messages: impl Iterator<Item = Message<'a>>,
+        max_bytes: usize,
+    ) -> Result<Option<Reservation>, PublishError> {
+        let new = encode_without_time(batch, messages, max_bytes)?;
+        let waits = false;
+        let reservation = self.reserve(queue, new, waits).map_err(|_| PublishError::Full)?;
+        // Conditional appends must see the keys of these uncommitted events.
+        self.in_flight.add(new, queue.epoch, first, &self.signal);
+        Ok(reservation)
+    }
+}
+
+/// Encodes the messages at the end of a batch, with a placeholder for their time. Returns the new events.
+#[inline]
+fn encode_without_time<'a, 'b>(
+    batch: &'b mut Batch,
+    mut messages: impl Iterator<Item = Message<'a>>,
+    max_bytes: usize,
+) -> Result<Encoded<'b>, PublishError> {
+    let begin = batch.size();
+    let earlier_events = batch.ends().len();
+    messages.try_for_each(|message| {
+        debug_assert!(message.id.is_none() && message.time.is_none());
+        let placeholder_time = 0;
+        batch.push_with(|stored| append(&message, placeholder_time, max_bytes, stored))
+    })?;
+    Ok(Encoded { stored: batch.bytes(), begin, ends: &batch.ends()[earlier_events..] })
+}

@@ -1,0 +1,148 @@
+//! Takes the messages of one call to the queue: leaves out the duplicates, and sends the others, in parts if
+//! necessary.
+
+use std::sync::Arc;
+
+use disruptor_runtime::Sequence;
+
+use super::Publisher;
+use super::call_ids::CallIds;
+use super::encoder::Encoder;
+use crate::idempotency::IdempotencyKey;
+use crate::lock::lock;
+use crate::stream::batch::Encoded;
+use crate::stream::condition::Check;
+use crate::stream::ids::StoredPrefix;
+use crate::stream::inlet::{Inlet, Sent};
+use crate::stream::{Receipt, StreamCore};
+use crate::{Message, PublishError};
+
+impl Publisher {
+    /// Publishes the messages that no earlier attempt with this idempotency key has stored. It never waits
+    /// for room. With a `check`, it publishes only if that condition holds. Without one, it publishes nothing
+    /// if the `previous` event was lost.
+    pub(super) fn send_once<'a>(
+        &mut self,
+        key: IdempotencyKey<'_>,
+        messages: impl Iterator<Item = Message<'a>> + Clone,
+        previous: Option<&Receipt>,
+        mut check: Option<Check<'_>>,
+    ) -> Result<Receipt, PublishError> {
+        let Self { core, inlet, stored, ends, digests, .. } = self;
+        digests.clear();
+        digests.extend(messages.clone().map(|message| message.digest()));
+        let encoder = Encoder::begin(core, stored, ends)?;
+        // Held until the events are in the queue, so that only one of two racing requests gets the key.
+        let mut ids = lock(&core.ids);
+        let StoredPrefix { events: duplicates, last: last_duplicate } = ids.compare(key, digests)?;
+
+        // Only the events after the duplicates are new.
+        let new_key = key_after(key, duplicates);
+        let new_digests = &digests[duplicates..];
+        if !new_digests.is_empty() {
+            ids.make_room(|| core.end_of_id_window())?;
+        }
+        encoder.encode_with_key(new_key, messages.skip(duplicates), new_digests.len())?;
+
+        if duplicates > 0 && ends.is_empty() {
+            // All events are duplicates, so the condition isn't checked.
+            check = None;
+        }
+        let waits = false;
+        let Sent { epoch, first } = match check {
+            Some(check) => check.continuing(last_duplicate).send(stored, ends)?,
+            None => inlet.send(core, stored, ends, waits, previous)?,
+        };
+        if let Some(first) = first {
+            ids.add_to_key(new_key, first, new_digests);
+        }
+        Ok(Receipt::new(core, epoch, first, ends.len(), last_duplicate))
+    }
+
+    /// Publishes the messages, apart from those whose id is known. If `waits` is true, this waits for room.
+    /// With a `check`, it publishes only if that condition holds. Without one, it publishes nothing if the
+    /// `previous` event was lost.
+    pub(super) fn send_all<'a>(
+        &mut self,
+        messages: impl IntoIterator<Item = Message<'a>>,
+        waits: bool,
+        previous: Option<&Receipt>,
+        mut check: Option<Check<'_>>,
+    ) -> Result<Receipt, PublishError> {
+        let Self { core, inlet, stored, ends, fires_timers, .. } = self;
+        let mut encoder = Encoder::begin(core, stored, ends)?;
+        if *fires_timers {
+            // A timer's event was accepted earlier, so only the size of a segment limits it.
+            encoder.max_bytes = core.max_storable_bytes();
+        }
+        let mut ids = CallIds { core, new: Vec::new(), locked: None, last_duplicate: None };
+        encoder.encode_new(messages, &mut ids)?;
+        ids.make_room()?;
+
+        let exceeds_queue = ends.len() > core.options.ring;
+        if waits && exceeds_queue {
+            assert!(check.is_none(), "a conditional append never waits");
+            return send_in_parts(core, inlet, Encoded::new(stored, ends), previous, &mut ids);
+        }
+
+        let last_duplicate = ids.last_duplicate;
+        if last_duplicate.is_some() && ends.is_empty() {
+            // All events are duplicates, so the condition isn't checked.
+            check = None;
+        }
+        let Sent { epoch, first } = match check {
+            Some(check) => check.send(stored, ends)?,
+            None => inlet.send(core, stored, ends, waits, previous)?,
+        };
+        ids.add_and_unlock(first);
+        Ok(Receipt::new(core, epoch, first, ends.len(), last_duplicate))
+    }
+}
+
+/// Publishes more events than the queue has slots, and waits for room for each part. The receipt names the
+/// last event, and counts all of them.
+fn send_in_parts(
+    core: &Arc<StreamCore>,
+    inlet: &mut Inlet,
+    events: Encoded<'_>,
+    previous: Option<&Receipt>,
+    ids: &mut CallIds<'_>,
+) -> Result<Receipt, PublishError> {
+    // The stream must not go idle between the parts.
+    let _held = core.hold_active();
+    let waits = true;
+    let is_atomic = false;
+    let mut sent_events = 0_usize;
+    let mut receipt: Option<Receipt> = None;
+    for part in events.parts(core.options.ring) {
+        // Passing the preceding part's receipt makes this part fail if an earlier part was lost.
+        let previous = receipt.as_ref().or(previous);
+        let Sent { epoch, first } =
+            inlet.with_queue(core, waits, previous, |queue| core.append_copy(queue, part, is_atomic))?;
+        let part_events = part.ends.len();
+        // Add this part's ids now, because the part may be stored even if a later one fails. If the journal
+        // loses the part, its recovery waits for the lock on `ids`, and then removes them again.
+        ids.add_part(sent_events..sent_events + part_events, first);
+        sent_events += part_events;
+        let end = first + part_events as Sequence;
+        receipt = Some(receipt_of_parts(core, epoch, end, sent_events));
+    }
+    Ok(receipt.expect("there are events"))
+}
+
+/// Returns a receipt that names the event before `end`, and counts `events` events.
+fn receipt_of_parts(core: &Arc<StreamCore>, epoch: usize, end: Sequence, events: usize) -> Receipt {
+    // `Receipt::new` computes the last event from the first, as if the events were consecutive. Other events
+    // may lie between the parts, so pass the first sequence that leads to the right last one.
+    let first_without_gaps = end - events as Sequence;
+    Receipt::new(core, epoch, Some(first_without_gaps), events, None)
+}
+
+/// Returns the key for the rest of a call, without its first `skipped` events.
+#[inline]
+fn key_after(key: IdempotencyKey<'_>, skipped: usize) -> IdempotencyKey<'_> {
+    // The key must still say whether more events follow the call. `of_event` keeps that only for a call's
+    // last event, so pretend that the call ends with the first remaining event.
+    let call_events = skipped + 1;
+    key.of_event(skipped, call_events)
+}
