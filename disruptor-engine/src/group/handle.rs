@@ -8,7 +8,7 @@ use disruptor_runtime::Sequence;
 use super::dispatcher::Report;
 use super::options::{check_ack_wait, check_delay};
 use super::shared::{Returned, Shared};
-use super::state::Offer;
+use super::state::pull::Offer;
 use super::{GroupError, GroupInfo, resolve};
 use crate::Start;
 use crate::dead::DeadLetters;

@@ -11,7 +11,9 @@ use disruptor_runtime::Sequence;
 use futures_timer::Delay;
 
 use super::dispatcher::{Phase, Report};
-use super::state::{GroupState, MAX_UNRECORDED_EVENTS, Offer};
+use super::state::GroupState;
+use super::state::pull::Offer;
+use super::state::reports::MAX_UNRECORDED_EVENTS;
 use super::{GroupError, GroupInfo, lease, limit, wait_for_replicas};
 use crate::lock::lock;
 use crate::registry::Named;

@@ -1,0 +1,78 @@
+//! Makes a group deliver the event of a dead letter again.
+
+use std::hash::BuildHasher;
+
+use super::GroupState;
+use super::reading::decode;
+use crate::dead::DeadLetter;
+use crate::group::GroupError;
+use crate::group::dispatcher::State;
+
+/// Retried events may exceed `max_pending` by this many, so that a full group still takes them.
+const MAX_RETRIED_EVENTS: usize = 100_000;
+
+fn refuse_retry(letter: &DeadLetter<'_>, reason: &str) -> Result<(), GroupError> {
+    Err(GroupError::invalid(format!("dead letter {} {reason}", letter.number)))
+}
+
+impl GroupState {
+    /// Makes the group deliver the event of a dead letter again. Refuses the letter of another consumer, and
+    /// a letter whose event was lost.
+    pub(in crate::group) fn retry(&mut self, letter: &DeadLetter<'_>) -> Result<(), GroupError> {
+        if letter.consumer != self.stage {
+            let reason = format!("belongs to `{}`, not to `{}`", letter.consumer, self.stage);
+            return refuse_retry(letter, &reason);
+        }
+        self.refresh()?;
+        if self.has_lost_event_of(letter)? {
+            let reason = "has an event that a truncation or a failover has removed: resend it instead";
+            return refuse_retry(letter, reason);
+        }
+        let sequence = letter.event.sequence;
+        let is_open = self.dispatcher.state(sequence).is_some();
+        if is_open {
+            // The event will be delivered anyway, perhaps because a crash has made the group forget the dead
+            // letter. Only mark it as a retry, so that another failure gets a new dead letter.
+            self.dispatcher.mark_retry(sequence, letter.number as u32);
+            self.version += 1;
+            Ok(())
+        } else if sequence >= self.dispatcher.frontier {
+            self.retry_unread(letter)
+        } else {
+            self.retry_finished(letter)
+        }
+    }
+
+    /// Whether the sequence of a dead letter's event now has no committed event, or another one.
+    fn has_lost_event_of(&mut self, letter: &DeadLetter<'_>) -> Result<bool, GroupError> {
+        let sequence = letter.event.sequence;
+        if sequence >= self.core.signal.committed() {
+            return Ok(true);
+        }
+        let current = decode(self.events.batch(sequence)?, sequence)?;
+        Ok(current != letter.event)
+    }
+
+    /// Answers the retry of an event that the group has yet to read, and so will deliver anyway.
+    fn retry_unread(&self, letter: &DeadLetter<'_>) -> Result<(), GroupError> {
+        if self.run.is_rerun {
+            // The group reads old events again, as after a rewind. That delivery serves as the retry.
+            return Ok(());
+        }
+        // An unread event can't be marked as a retry, so another failure might get no new dead letter.
+        refuse_retry(letter, "has an event that the group will deliver again anyway: let a worker pull it")
+    }
+
+    /// Opens the finished event of a dead letter again, unless too many events are open.
+    fn retry_finished(&mut self, letter: &DeadLetter<'_>) -> Result<(), GroupError> {
+        if self.dispatcher.open_events() >= self.options.max_pending as usize + MAX_RETRIED_EVENTS {
+            let reason = "must wait, because the group has too many retries: let workers finish them";
+            return refuse_retry(letter, reason);
+        }
+        let key = letter.event.key().map(|key| self.hasher.hash_one(key));
+        let state = State { retry_of: Some(letter.number as u32), ..State::default() };
+        self.dispatcher.add(letter.event.sequence, key, state);
+        self.version += 1;
+        Ok(())
+    }
+}
