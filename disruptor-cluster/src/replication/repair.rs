@@ -1,11 +1,13 @@
 //! What both backends need to repair a damaged replica from another one. Everything here waits for the disk.
 
-use std::io;
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use disruptor_engine::replica::{Batch, ConsumerFiles};
 use disruptor_engine::{Damage, Sequence};
 use disruptor_journal::tools::{Gap, Patch, Salvage};
+use disruptor_journal::{Check, Error as JournalError, Reader};
+use rustix::io::Errno;
 
 /// The size of the events in one response, which become one frame.
 const PAGE_BYTES: usize = 1 << 20;
@@ -38,6 +40,42 @@ impl Part {
             Self::DeadLetters => Some(stream.join("dead").join("journal")),
             Self::Consumer(_) | Self::Timers => None,
         }
+    }
+}
+
+/// Whether this error of the OS shows that a file is missing or broken. Any other error, such as a lack of
+/// file descriptors, memory or permissions, says nothing about the file's contents.
+pub(crate) fn is_broken_file(error: &io::Error) -> bool {
+    match Errno::from_io_error(error) {
+        Some(Errno::IO | Errno::NOENT | Errno::NOTDIR | Errno::ISDIR) => true,
+        // With these, a file system reports damage to its own structures.
+        #[cfg(target_os = "linux")]
+        Some(Errno::BADMSG | Errno::UCLEAN) => true,
+        Some(_) => false,
+        None => error.kind() == ErrorKind::UnexpectedEof,
+    }
+}
+
+/// Whether this error shows that a journal has lost data. After any other error, the data may be intact.
+pub(crate) fn is_loss(error: &JournalError) -> bool {
+    match error {
+        JournalError::Damaged(_) | JournalError::NoJournal { .. } => true,
+        JournalError::Io { source, .. } => is_broken_file(source),
+        _ => false,
+    }
+}
+
+/// Like [`Salvage::open`], for a caller that decides by [`is_loss`] whether to give up data.
+pub(crate) fn open_salvage(journal: &Path) -> Result<Salvage, JournalError> {
+    match Salvage::open(journal) {
+        Err(JournalError::NoJournal { .. }) => {}
+        opened => return opened,
+    }
+    // A salvage also finds no journal if it can't open the files, whatever the cause. A reader names it.
+    match Reader::open_checked(journal, Check::Tail).err() {
+        Some(error) if !is_loss(&error) => Err(error),
+        // The cause may have passed meanwhile.
+        _ => Salvage::open(journal),
     }
 }
 

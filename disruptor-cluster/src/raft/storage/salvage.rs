@@ -63,12 +63,19 @@ impl Site {
     }
 
     /// Returns the events that continue the stream at `next`, from a log that this replica has written under
-    /// another id than `current_id`. Returns `None` if no such log has any.
-    pub(crate) fn salvage_logs(&self, current_id: ReplicaId, next: Sequence) -> Option<Salvaged> {
-        let former_logs = self.logs().into_iter().filter(|log| !log.ends_with(log_name(current_id)));
-        let continuations = former_logs.filter_map(|log| continuation(wal::salvage(&log), next));
+    /// another id than `current_id`. Returns `None` if no such log has any. Fails if anything but damage
+    /// keeps a log from being read, because it may have acknowledged events.
+    pub(crate) fn salvage_logs(&self, current_id: ReplicaId, next: Sequence) -> io::Result<Option<Salvaged>> {
+        let logs = match self.try_logs() {
+            Err(error) if repair::is_broken_file(&error) => return Ok(None),
+            listed => listed?,
+        };
+        let mut continuations = Vec::new();
+        for former_log in logs.iter().filter(|log| !log.ends_with(log_name(current_id))) {
+            continuations.extend(continuation(wal::salvage(former_log)?, next));
+        }
         // If several logs have such events, take those that end in the latest entry.
-        continuations.max_by_key(|salvaged| salvaged.end)
+        Ok(continuations.into_iter().max_by_key(|salvaged| salvaged.end))
     }
 }
 

@@ -112,7 +112,7 @@ impl Site {
         self.try_logs().unwrap_or_default()
     }
 
-    /// Like [`logs`](Self::logs), for a caller that removes files if there is no log.
+    /// Like [`logs`](Self::logs), for a caller that decides about data by the result.
     pub(crate) fn try_logs(&self) -> io::Result<Vec<PathBuf>> {
         let entries = match fs::read_dir(self.raft()) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),

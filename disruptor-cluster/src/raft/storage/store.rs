@@ -214,15 +214,32 @@ impl Site {
         if stream.committed() < checkpoint.applied.next {
             checkpoint = self.renew(&checkpoint, Some("its journal has lost events"), report)?;
         }
+        // Read the former logs before a new one is created, so that failed attempts don't pile up empty logs.
+        let mut salvaged = self.find_salvaged_end(&checkpoint, &stream)?;
         let write_ahead = Arc::new(WriteAhead::new(&stream));
         let log = match self.open_log(&checkpoint, &write_ahead) {
             Err(error) if error.kind() == ErrorKind::InvalidData => {
                 checkpoint = self.renew(&checkpoint, Some(&error.to_string()), report)?;
+                salvaged = self.find_salvaged_end(&checkpoint, &stream)?;
                 self.open_log(&checkpoint, &write_ahead)?
             }
             opened => opened?,
         };
-        self.assemble_store(checkpoint, stream, write_ahead, log)
+        // The log may have joined a history since the checkpoint.
+        if log.state().history.is_some() {
+            salvaged = None;
+        }
+        self.assemble_store(checkpoint, stream, write_ahead, log, salvaged)
+    }
+
+    /// Returns how far the logs of former ids continue the stream. A recovery may need their events, until
+    /// the replica has joined a history.
+    fn find_salvaged_end(&self, checkpoint: &Checkpoint, stream: &Stream) -> io::Result<Option<SalvagedEnd>> {
+        if checkpoint.history.is_some() {
+            return Ok(None);
+        }
+        let salvaged = self.salvage_logs(checkpoint.replica, stream.committed())?;
+        Ok(salvaged.map(|it| it.end))
     }
 
     /// Builds Raft's state machine on a replica's open stream and log, and returns them as a `Store`.
@@ -232,14 +249,12 @@ impl Site {
         stream: Stream,
         write_ahead: Arc<WriteAhead>,
         log: Log,
+        salvaged: Option<SalvagedEnd>,
     ) -> io::Result<Store> {
         let source = Source::new(&stream, REPLICATE).map_err(io::Error::other)?;
         // From now on, saving a note waits until the note is replicated.
         let notes = source.watch_notes();
         let Checkpoint { replica, disk, past, .. } = checkpoint;
-        // Until the log has joined a history, a recovery may need the events in the logs of former ids.
-        let has_history = log.state().history.is_some();
-        let salvaged = if has_history { None } else { self.salvage_logs(replica, stream.committed()) };
         let machine = Machine::new(Shared {
             log,
             world: Arc::clone(&self.storage.world),
@@ -258,7 +273,7 @@ impl Site {
             Past::Nats(rank) => Past::Nats(rank.ending_at(stream.committed())),
             other => other,
         };
-        Ok(Store { stream, machine, notes, replica, disk, past, salvaged: salvaged.map(|it| it.end) })
+        Ok(Store { stream, machine, notes, replica, disk, past, salvaged })
     }
 
     fn open_log(&self, checkpoint: &Checkpoint, stream: &Arc<WriteAhead>) -> io::Result<Log> {
@@ -478,10 +493,14 @@ impl Store {
         let machine = &self.machine;
         let replica = self.replica;
         let committed = self.stream.committed();
-        if self.salvaged.is_some() {
+        if let Some(known_end) = self.salvaged {
             // `self.salvaged` only says where those events end, so read the former logs again.
-            let salvaged = site.unblock(move |site| site.salvage_logs(replica, committed)).await;
-            for batch in salvaged.iter().flat_map(|it| &it.batches) {
+            let salvaged = site.unblock(move |site| site.salvage_logs(replica, committed)).await?;
+            // A disk's read error looks like damage, but may pass. The next opening finds out what is left.
+            let Some(salvaged) = salvaged.filter(|it| it.end >= known_end) else {
+                return Err(io::Error::other("some events in its former Raft log can no longer be read"));
+            };
+            for batch in &salvaged.batches {
                 machine.stream.commit(batch).map_err(io::Error::other)?;
             }
         }

@@ -12,6 +12,7 @@ use disruptor_journal::{Check, Encoder, Error, Journal, Options, Reader, Retenti
 use serde::{Deserialize, Serialize};
 
 use crate::raft::formats::types::{Ballot, History, Id, StoredEntry, encode};
+use crate::replication::repair::{is_loss, open_salvage};
 
 /// The flags of a record's first and last chunk.
 const FIRST: u8 = 1;
@@ -109,14 +110,18 @@ fn remove_cut_files(directory: &Path) {
     }
 }
 
-/// Returns the intact records of a log that may be damaged.
-pub(crate) fn salvage(directory: &Path) -> Vec<Record> {
+/// Returns the intact records of a log that may be damaged. Fails if anything but damage keeps them from
+/// being read.
+pub(crate) fn salvage(directory: &Path) -> io::Result<Vec<Record>> {
     let mut joiner = ChunkJoiner::default();
     let mut records = Vec::new();
     let add_chunk = |sequence, chunk: &[u8]| records.extend(joiner.add(sequence, chunk));
-    // What can't be read counts as lost.
-    let _ = Salvage::open(directory).and_then(|salvage| salvage.read_all(add_chunk));
-    records
+    let read = open_salvage(directory).and_then(|salvage| salvage.read_all(add_chunk));
+    match read {
+        Err(error) if !is_loss(&error) => Err(io::Error::other(error)),
+        // What damage has made unreadable counts as lost, so that a broken file can't block a recovery.
+        _ => Ok(records),
+    }
 }
 
 /// Joins chunks into records, and leaves out each record of which a chunk is lost.

@@ -1,8 +1,11 @@
 //! Runs openraft's test suite on our log and state machine.
 
 use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use disruptor_engine::replica::Batch;
 use openraft::StorageError;
 use openraft::testing::log::{StoreBuilder, Suite};
 use tokio::runtime::Handle;
@@ -11,12 +14,13 @@ use super::machines::Network;
 use super::servers::{options, settings};
 use crate::raft::Key;
 use crate::raft::formats::message::Past;
-use crate::raft::formats::types::{History, Types};
+use crate::raft::formats::types::{Change, Content, Events, History, Id, StoredEntry, Types};
 use crate::raft::running::node::Node;
 use crate::raft::storage::log::Log;
 use crate::raft::storage::machine::Machine;
 use crate::raft::storage::site::{Site, log_name};
 use crate::raft::storage::store::{Repair, Store};
+use crate::raft::storage::wal::{Record, Wal};
 use crate::replication::{move_aside, moved_aside};
 
 struct Builder(Arc<Node>);
@@ -136,4 +140,92 @@ async fn a_half_restarted_replica_that_is_moved_back_keeps_its_log() {
         assert!(!next.exists());
         store.close(|| ());
     }
+}
+
+/// Puts a link to itself at this path. Opening it fails like a lack of file descriptors does, with an error
+/// that shows no damage. Unlike permissions, this also stops root.
+fn obstruct(path: &Path) {
+    symlink(path, path).expect("linked");
+}
+
+/// Creates a replica that has the events 0 and 1 only in the log of a former id. Returns that log.
+fn write_former_log(site: &Site) -> PathBuf {
+    site.open(Repair::Nothing, &mut drop).expect("opened").close(|| ());
+    // No replica draws the id 0.
+    let log = site.raft().join(log_name(0));
+    let (mut wal, _) = Wal::open(&log, 0, 0, &site.storage.open_logs, |_, _| ()).expect("created");
+    let batch = Batch::from_lengths(0, &[1, 1], b"ab").expect("the lengths are right");
+    let content = Content::Change(Change::Events(Events(Arc::new(batch))));
+    let entry = StoredEntry { id: Id { term: 1, leader: 1, index: 1 }, content };
+    let has_events = true;
+    wal.write(&[Record::Entry(entry)], has_events).expect("written");
+    wal.suspend().expect("suspended");
+    log
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_damage_makes_a_former_log_count_as_lost() {
+    let directory = tempfile::tempdir().expect("created");
+    let machine = Arc::<Network>::default().boot("a", 0);
+    let (node, _list) =
+        Node::start(settings("a", &["b"], directory.path()), machine, Handle::current()).expect("started");
+    let storage = Arc::clone(&node.storage);
+    let site = Site::new(storage, Key::new("stream", 1), directory.path().join("stream"), options());
+    let log = write_former_log(&site);
+    let files: Vec<_> = fs::read_dir(&log).expect("listed").map(|it| it.expect("listed").path()).collect();
+    let salvaged_end = || {
+        let store = site.open(Repair::Nothing, &mut drop).expect("opened");
+        let end = store.salvaged.map(|it| it.next);
+        store.close(|| ());
+        end
+    };
+
+    let hidden = directory.path().join("hidden");
+    fs::rename(&log, &hidden).expect("moved");
+    obstruct(&log);
+    assert!(site.open(Repair::Forget("a test says so"), &mut drop).is_err(), "the directory doesn't open");
+    assert_eq!(site.logs().len(), 2, "a failed attempt creates no log");
+
+    fs::remove_file(&log).expect("removed");
+    fs::create_dir(&log).expect("created");
+    for file in &files {
+        obstruct(file);
+    }
+    assert!(site.open(Repair::Nothing, &mut drop).is_err(), "the files don't open");
+
+    fs::remove_dir_all(&log).expect("removed");
+    fs::rename(&hidden, &log).expect("moved");
+    assert_eq!(salvaged_end(), Some(2));
+
+    for file in &files {
+        fs::write(file, b"damaged").expect("written");
+    }
+    assert_eq!(salvaged_end(), None);
+
+    fs::remove_dir_all(&log).expect("removed");
+    fs::write(&log, b"no directory").expect("written");
+    assert_eq!(salvaged_end(), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_history_begins_without_the_events_that_the_opening_has_found() {
+    let directory = tempfile::tempdir().expect("created");
+    let machine = Arc::<Network>::default().boot("a", 0);
+    let (node, _list) =
+        Node::start(settings("a", &["b"], directory.path()), machine, Handle::current()).expect("started");
+    let storage = Arc::clone(&node.storage);
+    let site = Site::new(storage, Key::new("stream", 1), directory.path().join("stream"), options());
+    let site = Arc::new(site);
+    let log = write_former_log(&site);
+    let store = site.open(Repair::Nothing, &mut drop).expect("opened");
+    fs::remove_dir_all(&log).expect("removed");
+    let history = History::begin(1, 1);
+    store.seed(&site, history, 1, "a").await.expect_err("events are missing");
+    assert_eq!(store.machine.log.state().history, None);
+    store.close(|| ());
+
+    // A lasting loss doesn't block the next attempt.
+    let store = site.open(Repair::Nothing, &mut drop).expect("opened");
+    store.seed(&site, history, 1, "a").await.expect("begun");
+    store.close(|| ());
 }
