@@ -222,7 +222,8 @@ impl Node {
             Ok(Some(gap)) => gap,
             // There is no gap, so the disk's failure was temporary. The journal is whole if it opens.
             Ok(None) => return Ok(self.healing.opens),
-            Err(_) => return Ok(false),
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => return Ok(false),
+            Err(error) => return Err(error),
         };
         // Each event includes its time, so the event after the gap shows whether the history is the same.
         let gap_end = gap.events().end;

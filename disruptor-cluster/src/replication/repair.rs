@@ -79,8 +79,14 @@ pub(crate) fn open_salvage(journal: &Path) -> Result<Salvage, JournalError> {
     }
 }
 
+/// Fails with [`ErrorKind::InvalidData`] if too little of the journal is left to tell where its gap is. After
+/// any other error, a later search may succeed.
 pub(crate) fn find_gap(journal: &Path, damage: &Damage) -> io::Result<Option<Gap>> {
-    Salvage::open(journal).and_then(|salvage| salvage.find_gap(&damage.path)).map_err(io::Error::other)
+    let found = open_salvage(journal).and_then(|salvage| salvage.find_gap(&damage.path));
+    found.map_err(|error| {
+        let kind = if is_loss(&error) { ErrorKind::InvalidData } else { ErrorKind::Other };
+        io::Error::new(kind, error)
+    })
 }
 
 /// Returns up to about `PAGE_BYTES` of a journal's intact events, beginning at `from`. The batch is empty if

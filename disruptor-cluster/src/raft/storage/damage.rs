@@ -28,9 +28,11 @@ impl Site {
         let part = Part::of(&self.directory, damage);
         let checkpoint = self.checkpoint()?;
         let gap = match part.journal(&self.directory) {
-            // A failed search is a finding too: `Err(())` says that too little is left to tell what is
-            // missing.
-            Some(journal) => repair::find_gap(&journal, damage).map_err(drop),
+            Some(journal) => match repair::find_gap(&journal, damage) {
+                // This is a finding too: too little is left to tell what is missing.
+                Err(error) if error.kind() == io::ErrorKind::InvalidData => Err(()),
+                found => Ok(found?),
+            },
             // The timers and a consumer's files aren't journals, so they have no gap.
             None => Ok(None),
         };

@@ -42,7 +42,7 @@ impl Site {
             Wanted::Consumer(name, needed_entry) => {
                 // The consumer's files have at least the entries that the checkpoint covers.
                 let has_needed_entry = checkpoint.applied.last.is_some_and(|last| last >= needed_entry);
-                if !has_needed_entry || self.is_partial() {
+                if !has_needed_entry || self.is_partial()? {
                     return Err(io::Error::other("the replica is behind"));
                 }
                 self.salvage_consumer(&name)

@@ -22,6 +22,7 @@ use crate::raft::formats::checkpoint::Checkpoint;
 use crate::raft::formats::types::{Key, ReplicaId};
 use crate::raft::world::World;
 use crate::replication::checkpoint::RAFT_DIRECTORY;
+use crate::replication::repair::is_broken_file;
 
 /// How long a recovery waits for damaged replicas to open.
 pub(crate) const HEALING_TIME: Duration = Duration::from_secs(10);
@@ -84,8 +85,12 @@ impl Site {
 
     /// Whether a catch-up has begun and not ended, so that the stream may lack consumers, timers or dead
     /// letters.
-    pub(crate) fn is_partial(&self) -> bool {
-        self.partial_path().exists()
+    pub(crate) fn is_partial(&self) -> io::Result<bool> {
+        match self.partial_path().try_exists() {
+            // A broken mark counts too, and doesn't keep the replica from opening.
+            Err(error) if is_broken_file(&error) => Ok(true),
+            exists => exists,
+        }
     }
 
     /// For the duration of a recovery, allows the replica to drop a damaged part that no other replica has.

@@ -176,7 +176,7 @@ impl Site {
     /// Creates Raft's directory, and returns a checkpoint with only what is known without the stored one: the
     /// disk's id, the directories' birth times, and where the stream's events come from.
     fn prepare_fresh_checkpoint(&self, replica_file: Option<&NatsCheckpoint>) -> io::Result<Checkpoint> {
-        let has_journal = self.directory.join("journal").exists();
+        let has_journal = self.directory.join("journal").try_exists()?;
         files::create_directories(&self.raft())?;
         let Storage { world, identity, .. } = &*self.storage;
         let disk = identity.id();
@@ -261,7 +261,7 @@ impl Site {
             stream: write_ahead,
             consumers: replica::Replica::new(&stream).map_err(io::Error::other)?,
             source: Mutex::new(Some(source)),
-            state: Mutex::new(State::new(checkpoint.applied.clone(), self.is_partial())),
+            state: Mutex::new(State::new(checkpoint.applied.clone(), self.is_partial()?)),
             partial_path: self.partial_path(),
             next: watch::Sender::new(checkpoint.applied.next),
             checkpoint_path: self.checkpoint_path(),
@@ -366,7 +366,7 @@ impl Site {
     /// Removes the empty replica that an interrupted restart has prepared, if there is one.
     fn discard_next(&self) -> io::Result<()> {
         let prepared = self.at(self.raft().join(NEXT_DIRECTORY));
-        if !prepared.directory.exists() {
+        if !prepared.directory.try_exists()? {
             return Ok(());
         }
         // The restart may have given it the log already, before an operator moved the old stream back.

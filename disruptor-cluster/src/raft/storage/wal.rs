@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use disruptor_journal::tools::{Patch, Salvage};
+use disruptor_journal::tools::Patch;
 use disruptor_journal::{Check, Encoder, Error, Journal, Options, Reader, Retention, Sequence, Suspended};
 use serde::{Deserialize, Serialize};
 
@@ -75,7 +75,12 @@ fn open_journal(options: &Options, directory: &Path, from: Sequence) -> Result<S
         Err(error) => error,
     };
     let Some(damaged) = error.damaged_file() else { return Err(error) };
-    let is_repaired = bridge_gap(directory, damaged, from).unwrap_or(false);
+    let is_repaired = match bridge_gap(directory, damaged, from) {
+        // A later attempt may succeed, whereas reporting the damage costs the replica its vote. A full disk
+        // is no reason to wait, because only an open replica makes room.
+        Err(cause @ Error::Io { .. }) if !is_loss(&cause) && !cause.is_disk_full() => return Err(cause),
+        bridged => bridged.unwrap_or(false),
+    };
     if is_repaired { options.clone().open_suspended(directory) } else { Err(error) }
 }
 
@@ -85,7 +90,7 @@ fn bridge_gap(directory: &Path, damaged: &Path, needed: Sequence) -> Result<bool
     /// A chunk with no flag set, and no data.
     const EMPTY_CHUNK: &[u8] = &[0];
 
-    let salvage = Salvage::open(directory)?;
+    let salvage = open_salvage(directory)?;
     let Some(gap) = salvage.find_gap(damaged)? else { return Ok(false) };
     let is_before_needed = !gap.is_at_end() && gap.events().end <= needed;
     if !is_before_needed {

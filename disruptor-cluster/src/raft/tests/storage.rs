@@ -5,7 +5,9 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use disruptor_engine::Error;
 use disruptor_engine::replica::Batch;
+use disruptor_journal::Error as JournalError;
 use openraft::StorageError;
 use openraft::testing::log::{StoreBuilder, Suite};
 use tokio::runtime::Handle;
@@ -228,4 +230,30 @@ async fn no_history_begins_without_the_events_that_the_opening_has_found() {
     let store = site.open(Repair::Nothing, &mut drop).expect("opened");
     store.seed(&site, history, 1, "a").await.expect("begun");
     store.close(|| ());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_file_that_cannot_be_examined_does_not_count_as_missing() {
+    let directory = tempfile::tempdir().expect("created");
+    let machine = Arc::<Network>::default().boot("a", 0);
+    let (node, _list) =
+        Node::start(settings("a", &["b"], directory.path()), machine, Handle::current()).expect("started");
+    let storage = Arc::clone(&node.storage);
+    let site = Site::new(storage, Key::new("stream", 1), directory.path().join("stream"), options());
+    site.open(Repair::Nothing, &mut drop).expect("opened").close(|| ());
+
+    let next = site.raft().join("next");
+    obstruct(&next);
+    assert!(site.open(Repair::Nothing, &mut drop).is_err(), "a prepared replica may have the log");
+    fs::remove_file(&next).expect("removed");
+
+    obstruct(&site.partial_path());
+    site.is_partial().expect_err("a catch-up may have begun");
+
+    let journal = site.directory.join("journal");
+    let damage = Error::Journal(JournalError::NoJournal { path: journal.clone() }).damage().expect("damage");
+    fs::remove_dir_all(&journal).expect("removed");
+    assert!(site.diagnose(&damage).expect("diagnosed").gap.is_err(), "nothing is left");
+    obstruct(&journal);
+    assert!(site.diagnose(&damage).is_err(), "the journal may have events");
 }
