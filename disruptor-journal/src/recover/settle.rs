@@ -94,7 +94,9 @@ fn write_again(path: &Entry, range: Range<u64>) -> Result<(), Error> {
     // A direct write evicts every page group (folio) that it touches, including bytes that may exist only in
     // the cache. Read and rewrite one whole group at a time, so that no such bytes are lost.
     let group = storage::largest_group();
-    let mut bytes = Buffer::zeroes(group.min(end - at) as usize);
+    // Most openings rewrite a single block. A buffer in huge pages would make the kernel clear 2 MiB for it.
+    let mut bytes = Buffer::new();
+    bytes.resize(group.min(end - at) as usize);
     while at < end {
         let piece = &mut bytes[..(group - at % group).min(end - at) as usize];
         file.read_exact_at(piece, at).map_err(Error::io("read", path))?;
