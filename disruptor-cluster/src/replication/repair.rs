@@ -51,6 +51,9 @@ pub(crate) fn is_broken_file(error: &io::Error) -> bool {
         // With these, a file system reports damage to its own structures.
         #[cfg(target_os = "linux")]
         Some(Errno::BADMSG | Errno::UCLEAN) => true,
+        // With these, a direct read reports a bad sector.
+        #[cfg(target_os = "linux")]
+        Some(Errno::NODATA | Errno::ILSEQ) => true,
         Some(_) => false,
         None => error.kind() == ErrorKind::UnexpectedEof,
     }

@@ -263,10 +263,14 @@ impl SegmentReader {
         let buffer = &mut self.buffer[self.base..][..wanted];
         match self.file.read_exact_at(buffer, begins) {
             Ok(()) => {}
-            Err(_) if self.skips_bad_blocks => {
+            Err(error) if self.skips_bad_blocks && !is_passing(&error) => {
                 for (block, offset) in buffer.chunks_mut(BLOCK).zip((begins..).step_by(BLOCK)) {
                     block.fill(0);
-                    self.has_bad_block |= self.file.read_exact_at(block, offset).is_err();
+                    match self.file.read_exact_at(block, offset) {
+                        Ok(()) => {}
+                        Err(error) if is_passing(&error) => return Err(Error::io("read", &self.path)(error)),
+                        Err(_) => self.has_bad_block = true,
+                    }
                 }
             }
             Err(error) => return Err(Error::io("read", &self.path)(error)),
@@ -278,4 +282,11 @@ impl SegmentReader {
         (self.begins, self.filled) = (begins, wanted);
         Ok(&self.buffer[self.base + lead..][..length])
     }
+}
+
+/// Whether a read has failed for a lack of memory, or because a network file system is away. The block may
+/// then be intact.
+fn is_passing(error: &std::io::Error) -> bool {
+    use std::io::ErrorKind::{OutOfMemory, StaleNetworkFileHandle, TimedOut};
+    matches!(error.kind(), OutOfMemory | StaleNetworkFileHandle | TimedOut)
 }
