@@ -120,6 +120,18 @@ fn a_message_id_is_published_only_once_even_after_a_restart() {
 }
 
 #[test]
+fn each_of_many_ids_in_one_call_is_published_only_once() {
+    within("each of many ids in one call is published only once", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let stream = Options::new().open(scratch.path()).expect("opened");
+        let ids: Vec<_> = (0..100).map(|number| format!("request-{number}")).collect();
+        let twice = ids.iter().chain(&ids).map(|id| Message::new("pay").id(id));
+        assert_eq!(stream.publisher().publish_batch(twice).expect("published").wait(), Ok(99));
+        assert_eq!(stream.committed(), 100);
+    });
+}
+
+#[test]
 fn a_named_consumer_continues_where_it_stopped() {
     within("a named consumer continues where it stopped", || {
         let scratch = tempfile::tempdir().expect("a directory");

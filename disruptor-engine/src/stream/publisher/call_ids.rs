@@ -1,5 +1,6 @@
 //! The ids of one call: which of them are duplicates, and how the new ones join the stream's.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::MutexGuard;
 
@@ -9,6 +10,9 @@ use crate::lock::lock;
 use crate::stream::StreamCore;
 use crate::stream::ids::Ids;
 use crate::{Message, PublishError};
+
+/// This many of a call's new ids are searched one by one, which needs no memory.
+const MAX_SEARCHED_IDS: usize = 16;
 
 /// An id that the stream doesn't know yet.
 pub(super) struct NewId<'a> {
@@ -22,6 +26,8 @@ pub(super) struct NewId<'a> {
 pub(super) struct CallIds<'a> {
     pub(super) core: &'a StreamCore,
     pub(super) new: Vec<NewId<'a>>,
+    /// The ids in `new` after the first `MAX_SEARCHED_IDS`.
+    pub(super) later: BTreeSet<&'a str>,
     /// The stream's ids, which are locked from the first message that has an id. That prevents another
     /// publisher from adding the same id before this event is published.
     pub(super) locked: Option<MutexGuard<'a, Ids>>,
@@ -41,9 +47,15 @@ impl<'a> CallIds<'a> {
             self.last_duplicate = Some(self.last_duplicate.map_or(sequence, |last| last.max(sequence)));
             return false;
         }
-        let is_repeated_in_call = self.new.iter().any(|new| new.id == id);
-        if is_repeated_in_call {
+        let repeats_early_id = self.new.iter().take(MAX_SEARCHED_IDS).any(|new| new.id == id);
+        if repeats_early_id {
             return false;
+        }
+        if self.new.len() >= MAX_SEARCHED_IDS {
+            let repeats_later_id = !self.later.insert(id);
+            if repeats_later_id {
+                return false;
+            }
         }
         self.new.push(NewId { id, index, digest: message.digest() });
         true

@@ -1,6 +1,7 @@
 //! Takes the messages of one call to the queue: leaves out the duplicates, and sends the others, in parts if
 //! necessary.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use disruptor_runtime::Sequence;
@@ -75,7 +76,8 @@ impl Publisher {
             // A timer's event was accepted earlier, so only the size of a segment limits it.
             encoder.max_bytes = core.max_storable_bytes();
         }
-        let mut ids = CallIds { core, new: Vec::new(), locked: None, last_duplicate: None };
+        let mut ids =
+            CallIds { core, new: Vec::new(), later: BTreeSet::new(), locked: None, last_duplicate: None };
         encoder.encode_new(messages, &mut ids)?;
         ids.make_room()?;
 
