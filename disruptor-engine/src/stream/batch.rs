@@ -38,6 +38,16 @@ impl<'a> Encoded<'a> {
     }
 }
 
+/// The offsets of events, as a [`Batch`] holds them.
+pub(crate) struct Offsets(Vec<usize>);
+
+impl Offsets {
+    /// Copies the end offset of each event.
+    pub(super) fn new(ends: &[usize]) -> Self {
+        Self([&[0], ends].concat())
+    }
+}
+
 /// Stored events with consecutive sequences.
 #[derive(Clone, Debug, Default, Eq)]
 pub struct Batch {
@@ -66,9 +76,9 @@ impl Batch {
         self.joined.clear();
     }
 
-    /// Creates a batch of these bytes. `ends` has the end offset of each event.
-    pub(super) fn adopt(first: Sequence, bytes: Vec<u8>, ends: &[usize]) -> Self {
-        Self { first, bytes, ends: [&[0], ends].concat(), joined: Vec::new() }
+    /// Creates a batch of these bytes.
+    pub(super) fn adopt(first: Sequence, bytes: Vec<u8>, Offsets(ends): Offsets) -> Self {
+        Self { first, bytes, ends, joined: Vec::new() }
     }
 
     /// Creates a batch from the bytes of stored events and the length of each event.

@@ -49,8 +49,10 @@ impl StreamCore {
     /// Announces that nothing more will be written, and then that nothing more will be committed. In between,
     /// a stream without a write-ahead log waits for its last commits. The journal's thread must have exited.
     pub(super) fn end(&self) {
+        let commits = self.unwritten.as_ref().map(|unwritten| unwritten.lock_commits());
         // Release: pairs with the Acquire in `has_written`.
         self.has_written.store(true, Ordering::Release);
+        drop(commits);
         self.signal.wake_readers();
         // A write-ahead log commits the events itself, so there is no consumer to wait for.
         let has_write_ahead_log = self.unwritten.is_some();

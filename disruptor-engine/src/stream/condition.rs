@@ -11,8 +11,7 @@ use std::time::{Duration, Instant};
 use disruptor_runtime::Sequence;
 
 use super::StreamCore;
-use super::batch::Encoded;
-use super::inlet::{Inlet, Sent};
+use super::inlet::{Inlet, Prepared, Sent};
 use super::queue::Queue;
 use crate::PublishError;
 
@@ -161,9 +160,9 @@ impl<'a> Check<'a> {
         let core = self.core;
         let queue = &*self.queue;
         let waits = false;
+        let events = Prepared::new(stored, ends);
         // If the queue has closed, the next attempt joins the new queue, or reports the journal's failure.
-        let mut appender =
-            core.make_room_for(queue, Encoded::new(stored, ends), waits).or(Err(PublishError::Full))?;
+        let mut appender = core.make_room_for(queue, events.encoded(), waits).or(Err(PublishError::Full))?;
         // The appender holds the queue's lock, so no event can get between this check and the append.
         if self.depends_on_uncommitted(appender.next_sequence()) {
             return Err(PublishError::Full);
@@ -172,7 +171,7 @@ impl<'a> Check<'a> {
             return Ok(Sent { epoch: queue.epoch, first: None });
         }
         let is_atomic = true;
-        core.fill(&mut appender, queue.epoch, stored, ends, is_atomic);
+        core.fill(&mut appender, queue.epoch, events, is_atomic);
         let first = appender.finish(ends.len(), Duration::ZERO);
         Ok(Sent { epoch: queue.epoch, first: Some(first) })
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use disruptor_runtime::Sequence;
 
-use super::batch::Encoded;
+use super::batch::{Encoded, Offsets};
 use super::queue::{Appender, FULL_BATCH_BYTES, Queue, Refusal, SMALL_EVENT_BYTES};
 use super::{Receipt, State, StreamCore};
 use crate::PublishError;
@@ -28,6 +28,31 @@ pub(super) struct Sent<T = Option<Sequence>> {
     pub(super) epoch: usize,
     /// The sequence of the first event, if there is one.
     pub(super) first: T,
+}
+
+/// A call's events, with the copies made that a large call needs. They must not be made under the queue's
+/// lock, for which the thread of all replicated streams may wait.
+pub(super) struct Prepared<'a> {
+    stored: &'a mut Vec<u8>,
+    ends: &'a [usize],
+    /// Set if `stored` is large enough to become a batch of its own.
+    offsets: Option<Offsets>,
+}
+
+impl<'a> Prepared<'a> {
+    #[inline]
+    pub(super) fn new(stored: &'a mut Vec<u8>, ends: &'a [usize]) -> Self {
+        if stored.len() < FULL_BATCH_BYTES {
+            return Self { stored, ends, offsets: None };
+        }
+        stored.shrink_to_fit();
+        Self { stored, ends, offsets: Some(Offsets::new(ends)) }
+    }
+
+    #[inline]
+    pub(super) fn encoded(&self) -> Encoded<'_> {
+        Encoded::new(self.stored, self.ends)
+    }
 }
 
 impl Inlet {
@@ -104,9 +129,10 @@ impl Inlet {
                 // There is nothing to append, so this only checks the queue.
                 return queue.try_append(0).map(|_| None);
             }
-            let mut appender = core.make_room_for(queue, Encoded::new(stored, ends), waits)?;
+            let events = Prepared::new(stored, ends);
+            let mut appender = core.make_room_for(queue, events.encoded(), waits)?;
             let is_atomic = false;
-            core.fill(&mut appender, queue.epoch, stored, ends, is_atomic);
+            core.fill(&mut appender, queue.epoch, events, is_atomic);
             Ok(Some(core.finish(appender, ends.len(), linger)))
         })
     }
@@ -224,15 +250,14 @@ impl StreamCore {
         &self,
         appender: &mut Appender<'_>,
         epoch: usize,
-        stored: &mut Vec<u8>,
-        ends: &[usize],
+        events: Prepared<'_>,
         is_atomic: bool,
     ) {
+        let Prepared { stored, ends, offsets } = events;
         let first = appender.next_sequence();
         self.in_flight.add(Encoded::new(stored, ends), epoch, first, &self.signal);
-        let batch = if stored.len() >= FULL_BATCH_BYTES {
-            stored.shrink_to_fit();
-            appender.adopt(std::mem::take(stored), ends)
+        let batch = if let Some(offsets) = offsets {
+            appender.adopt(std::mem::take(stored), offsets)
         } else {
             let batch = appender.batch();
             batch.extend(Encoded::new(stored, ends));

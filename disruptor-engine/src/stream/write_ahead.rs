@@ -39,6 +39,9 @@ const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(5);
 #[derive(Debug)]
 pub(crate) struct Unwritten {
     inner: Mutex<Inner>,
+    /// Held during a whole commit, which unlocks `inner` for its slow steps. So commits don't overtake each
+    /// other, and none follows the stream's end. It is locked before `inner`.
+    committing: Mutex<()>,
     /// Notified when the journal's thread has work, and when it has done some.
     changed: event_listener::Event,
 }
@@ -138,11 +141,16 @@ impl Unwritten {
             taker: None,
             is_attached: false,
         };
-        Self { inner: Mutex::new(inner), changed: event_listener::Event::new() }
+        Self { inner: Mutex::new(inner), committing: Mutex::new(()), changed: event_listener::Event::new() }
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
         lock(&self.inner)
+    }
+
+    /// Waits for a running commit, and keeps further ones from beginning.
+    pub(super) fn lock_commits(&self) -> MutexGuard<'_, ()> {
+        lock(&self.committing)
     }
 
     /// Creates the stream's next queue, which continues after the log's last event.
@@ -284,6 +292,18 @@ impl StreamCore {
     /// Marks a batch as committed, so that readers get its events. Does nothing if it is committed already.
     pub(crate) fn append_committed(&self, batch: &Arc<Batch>) -> Result<(), PublishError> {
         let unwritten = self.unwritten.as_ref().expect("the stream has a write-ahead log");
+        let _committing = unwritten.lock_commits();
+        // A restart may have left a part of the batch in the journal. The rest may be large, so it is copied
+        // without locking `inner`, which the log's thread needs.
+        let first_unknown = unwritten.end();
+        if batch.first() < first_unknown && first_unknown < batch.end() {
+            return self.commit_batch(unwritten, &Arc::new(batch.rest(first_unknown)));
+        }
+        self.commit_batch(unwritten, batch)
+    }
+
+    /// Commits a batch of which the stream has either all events or none. The caller has locked the commits.
+    fn commit_batch(&self, unwritten: &Unwritten, batch: &Arc<Batch>) -> Result<(), PublishError> {
         let mut inner = unwritten.lock();
         let has_stopped_writing = self.has_written();
         if has_stopped_writing {
@@ -306,6 +326,10 @@ impl StreamCore {
         let is_write_due = inner.is_due();
         drop(inner);
 
+        if has_unknown_events {
+            // This looks at every event, so it doesn't lock `inner`.
+            self.remember_ids_and_timers(batch);
+        }
         self.announce_commit(end);
         if is_write_due {
             self.start_due_write(unwritten);
@@ -335,21 +359,17 @@ impl StreamCore {
         unwritten.changed.notify(usize::MAX);
     }
 
-    /// Adds the events of `batch` that lie beyond the end of a standby's events. Fails on the leader, or if
-    /// that would leave a gap.
+    /// Adds a batch after a standby's events. Fails on the leader, or if that would leave a gap.
     fn add_leaders_events(&self, inner: &mut Inner, batch: &Arc<Batch>) -> Result<(), PublishError> {
         let leaves_gap = batch.first() > inner.end;
         if leaves_gap || !self.is_standby() {
             let reason = format!("cannot add event {}, because the next one is {}", batch.first(), inner.end);
             return Err(PublishError::Unavailable { reason });
         }
-        let new =
-            if batch.first() == inner.end { Arc::clone(batch) } else { Arc::new(batch.rest(inner.end)) };
-        inner.push(Arc::clone(&new));
+        inner.push(Arc::clone(batch));
         if let Some(queue) = &inner.queue {
-            queue.skip_to(new.end());
+            queue.skip_to(batch.end());
         }
-        self.remember_ids_and_timers(&new);
         Ok(())
     }
 

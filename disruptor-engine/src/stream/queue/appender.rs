@@ -7,7 +7,7 @@ use disruptor_runtime::Sequence;
 
 use super::{FULL_BATCH_BYTES, Inner, Queue, cork};
 use crate::memory::Reservation;
-use crate::stream::batch::Batch;
+use crate::stream::batch::{Batch, Offsets};
 
 /// A locked queue that has room.
 pub(crate) struct Appender<'a> {
@@ -47,10 +47,10 @@ impl<'a> Appender<'a> {
     }
 
     /// Appends a large buffer as a batch of its own, without copying it.
-    pub(crate) fn adopt(&mut self, stored: Vec<u8>, ends: &[usize]) -> &mut Batch {
+    pub(crate) fn adopt(&mut self, stored: Vec<u8>, offsets: Offsets) -> &mut Batch {
         let Inner { waiting, next, .. } = &mut *self.inner;
         waiting.batches.pop_if(|last| last.ends().is_empty());
-        waiting.batches.push(Batch::adopt(*next, stored, ends));
+        waiting.batches.push(Batch::adopt(*next, stored, offsets));
         waiting.batches.last_mut().expect("it was just added")
     }
 

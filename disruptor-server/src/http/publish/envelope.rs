@@ -21,6 +21,10 @@ use crate::pipelines::{Claim, Hosted};
 /// The maximum number of events in a request with an `Idempotency-Key`.
 const MAX_EVENTS_WITH_KEY: u64 = 10_000;
 
+/// The most events that a request without a condition queues at once, however large the queue is. Other
+/// publishers, and the thread that replicates all pipelines, may have to wait while a chunk is queued.
+const MAX_CHUNK_EVENTS: usize = 1 << 16;
+
 /// The fields that a request sets on all its events.
 #[derive(Clone, Debug)]
 pub(super) struct Envelope {
@@ -276,7 +280,7 @@ impl Envelope {
     }
 
     /// Queues events, and adds their receipts to `sent` without waiting for their commit. They go in chunks
-    /// of `max_events`, or all at once if the request has a condition. The caller holds the
+    /// of at most `max_events`, or all at once if the request has a condition. The caller holds the
     /// [claim](Self::claim).
     pub(super) async fn publish(
         &self,
@@ -301,8 +305,8 @@ impl Envelope {
         Ok(())
     }
 
-    /// Queues events in chunks of `max_events`, and adds each chunk's receipt to `sent`. After a failure,
-    /// `sent` still has the earlier chunks.
+    /// Queues events in chunks of at most `max_events`, and adds each chunk's receipt to `sent`. After a
+    /// failure, `sent` still has the earlier chunks.
     async fn publish_chunks(
         &self,
         hosted: &Hosted,
@@ -316,7 +320,7 @@ impl Envelope {
         // These count events from the start of the request.
         let mut start = place.before;
         let end = start + events.len() as u64;
-        for chunk in events.parts(max_events) {
+        for chunk in events.parts(max_events.min(MAX_CHUNK_EVENTS)) {
             let length = chunk.len() as u64;
             let is_last_chunk = start + length >= end;
             let next = if is_last_chunk { place.next } else { Some(Next::Event) };
