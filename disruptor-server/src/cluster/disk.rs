@@ -8,6 +8,7 @@
 //! | `NAME.aside-TIME/` | a replica whose name another pipeline has now; the server doesn't open it |
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
@@ -26,6 +27,9 @@ const POSITION_FILE: &str = "replica.json";
 const RAFT_DIRECTORY: &str = "raft";
 
 const TOMBSTONES: &str = "deleted.json";
+
+/// A definition may contain secrets.
+const PRIVATE_MODE: u32 = 0o600;
 
 /// What a server knows about a pipeline of which it has a replica.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -99,17 +103,26 @@ impl Record {
     }
 
     pub(super) fn write(&self, directory: &Path) -> io::Result<()> {
-        if directory.is_dir() && !directory.join(RECORD).exists() {
+        let path = directory.join(RECORD);
+        let contents = files::seal(&serde_json::to_vec_pretty(self)?);
+        // A starting server saves all its records in turn, and replacing each would delay their elections.
+        if is_private_file_with(&path, &contents) {
+            // An earlier attempt may have ended between renaming the file and syncing its name.
+            return files::sync_parent(&path);
+        }
+        if directory.is_dir() && !path.exists() {
             // An earlier attempt may have ended between making the directory and syncing its name.
             files::sync_parent(directory)?;
         }
         files::create_directories(directory)?;
-        files::replace_with_mode(
-            &directory.join(RECORD),
-            &files::seal(&serde_json::to_vec_pretty(self)?),
-            0o600,
-        )
+        files::replace_with_mode(&path, &contents, PRIVATE_MODE)
     }
+}
+
+/// Whether the file has exactly these contents, and only its owner may read it.
+fn is_private_file_with(path: &Path, contents: &[u8]) -> bool {
+    let is_private = fs::metadata(path).is_ok_and(|file| file.mode() & 0o777 == PRIVATE_MODE);
+    is_private && fs::read(path).is_ok_and(|stored| stored == contents)
 }
 
 /// Whether a replica may have events. It has none only if it has certainly never seen a leader.
@@ -184,6 +197,6 @@ impl Tombstones {
     }
 
     fn write(&self) -> io::Result<()> {
-        files::replace_with_mode(&self.path, &files::seal(&serde_json::to_vec(&self.all)?), 0o600)
+        files::replace_with_mode(&self.path, &files::seal(&serde_json::to_vec(&self.all)?), PRIVATE_MODE)
     }
 }
