@@ -183,7 +183,7 @@ impl<'a> Search<'a> {
         if step == Step::Stand && replica.raft.trigger().elect(with_pre_vote).await.is_ok() {
             self.await_election(own, election_time).await;
         } else {
-            self.await_news(own.vote).await;
+            self.await_news(own).await;
         }
     }
 
@@ -251,14 +251,19 @@ impl<'a> Search<'a> {
     }
 
     /// Waits until the next survey is due: a leader is elected, another replica begins to search, the
-    /// connected peers change, or the backoff has passed. `vote` is the replica's vote at the last survey.
-    async fn await_news(&mut self, vote: Ballot) {
+    /// connected peers change, this replica becomes ready, or the backoff has passed. `own` is the replica's
+    /// standing at the last survey.
+    async fn await_news(&mut self, own: &Standing) {
         let replica = self.replica;
+        let vote = own.vote;
+        let mut reports = replica.report.subscribe();
         tokio::select! {
             biased;
             () = replica.wait_until(|| replica.has_leader_since(vote)) => {}
             () = replica.has_company.notified() => {}
             _ = self.peers.changed() => self.surveys.reset(),
+            // Readiness may make this replica the best candidate, for which the others then wait.
+            _ = reports.wait_for(|report| report.is_ready), if !own.is_ready => {}
             () = sleep(self.surveys.next_delay()) => {}
         }
         // The replica has voted for a candidate that may be about to win, so restart the time after which an

@@ -1,9 +1,17 @@
 //! When the groups of a node wake up. With thousands of groups, timers of their own would cost a core.
 
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::Instant;
+
+/// How often an active group looks at its host, as long as at most `ACTIVE_GROUPS_PER_INTERVAL` are active.
+pub(crate) const TURN_INTERVAL: Duration = Duration::from_millis(20);
+const ACTIVE_GROUPS_PER_INTERVAL: u32 = 8;
+
+/// The status of an active group is at most this old, however many are active.
+const MAX_ACTIVE_INTERVAL: Duration = TURN_INTERVAL.saturating_mul(8);
 
 /// Idle groups look at their hosts this often in total, within the bounds for each group.
 const IDLE_TURN_INTERVAL: Duration = Duration::from_millis(8);
@@ -15,11 +23,23 @@ pub(crate) struct Turns {
     pub(crate) started: Instant,
     /// The number of groups that haven't stopped.
     pub(crate) groups: watch::Sender<usize>,
+    /// The number of active groups that wait for their turn. Relaxed: it guards no other data.
+    active_groups: AtomicU32,
+}
+
+/// Counts a group as active, until it is dropped.
+pub(crate) struct Active<'a>(&'a Turns);
+
+impl Drop for Active<'_> {
+    fn drop(&mut self) {
+        // Relaxed: the count guards no other data.
+        self.0.active_groups.fetch_sub(1, Ordering::Relaxed);
+    }
 }
 
 impl Turns {
     pub(crate) fn new() -> Self {
-        Self { started: Instant::now(), groups: watch::Sender::default() }
+        Self { started: Instant::now(), groups: watch::Sender::default(), active_groups: AtomicU32::new(0) }
     }
 
     /// Returns the next multiple of the interval, so that the timers of all groups share a wake-up.
@@ -27,6 +47,22 @@ impl Turns {
         let now_millis = self.started.elapsed().as_millis() as u64;
         let interval_millis = interval.as_millis().max(1) as u64;
         self.started + Duration::from_millis((now_millis / interval_millis + 1) * interval_millis)
+    }
+
+    pub(crate) fn count_as_active(&self) -> Active<'_> {
+        // Relaxed: the count guards no other data.
+        self.active_groups.fetch_add(1, Ordering::Relaxed);
+        Active(self)
+    }
+
+    /// Returns how often an active group polls its `Host`. The interval grows with the number of active
+    /// groups. After a restart, all are active, and their turns would otherwise hold up their elections.
+    pub(crate) fn active_interval(&self) -> Duration {
+        // Relaxed: the count guards no other data.
+        let active_groups = self.active_groups.load(Ordering::Relaxed);
+        // With powers of two, groups that have seen different counts still share their wake-ups.
+        let factor = active_groups.div_ceil(ACTIVE_GROUPS_PER_INTERVAL).next_power_of_two();
+        (TURN_INTERVAL * factor).min(MAX_ACTIVE_INTERVAL)
     }
 
     /// Returns how often an idle group polls its `Host`, which has no way to announce a change. The interval

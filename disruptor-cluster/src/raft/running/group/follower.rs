@@ -7,10 +7,11 @@ use std::time::Duration;
 use disruptor_engine::Sequence;
 use tokio::time::Instant;
 
-use super::run::{Run, TURN_INTERVAL, Woken};
+use super::run::{Run, Woken};
 use super::{Group, Next};
 use crate::raft::formats::message::Call;
 use crate::raft::running::replica::{Following, Replica};
+use crate::raft::running::turns::TURN_INTERVAL;
 use crate::replication::Status;
 
 /// A leader that has just been dialled needs some time to dial back.

@@ -18,8 +18,7 @@ use crate::raft::running::replica::{Order, Replica};
 use crate::raft::storage::store::{Repair, Store};
 use crate::replication::Task;
 
-/// How often an active group looks at its host, and for how long it counts as active.
-pub(super) const TURN_INTERVAL: Duration = Duration::from_millis(20);
+/// For how long a group counts as active.
 const ACTIVE_TIME: Duration = Duration::from_millis(300);
 
 pub(super) struct Run<'a> {
@@ -112,8 +111,7 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Makes the group's loop run every `TURN_INTERVAL`, instead of at its idle rate, for the next
-    /// `ACTIVE_TIME`.
+    /// Makes the group's loop run at the active rate, instead of the idle one, for the next `ACTIVE_TIME`.
     pub(super) fn hurry(&mut self) {
         self.active_until = Instant::now() + ACTIVE_TIME;
     }
@@ -227,8 +225,10 @@ impl Group {
         self.pursue_wishes(run);
         run.hurry_if_log_changed();
         let is_active = run.is_active();
-        let interval = if is_active { TURN_INTERVAL } else { self.node.turns.idle_interval() };
-        let turn = run.replica.turns.next(interval);
+        let turns = &run.node.turns;
+        let _active = is_active.then(|| turns.count_as_active());
+        let interval = if is_active { turns.active_interval() } else { turns.idle_interval() };
+        let turn = turns.next(interval);
         tokio::select! {
             biased;
             command = self.commands.recv(), if self.wishes.stop.is_none() => {
