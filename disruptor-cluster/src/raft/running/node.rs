@@ -15,6 +15,7 @@ use super::turns::Turns;
 use crate::raft::formats::types::{DiskId, Key};
 use crate::raft::settings::RaftSettings;
 use crate::raft::storage::site::{Site, Storage};
+use crate::raft::storage::wal::OpenLogs;
 use crate::raft::transport::endpoint::Endpoint;
 use crate::raft::world::World;
 
@@ -81,7 +82,8 @@ impl Node {
         let open = Arc::clone(&replicas);
         let may_be_member = Box::new(move |disk| open.may_be_member(disk));
         let endpoint = Endpoint::open(settings, Arc::clone(&world), runtime, may_be_member)?;
-        let storage = Storage { world, identity: Arc::clone(&endpoint.identity), open_logs: Arc::default() };
+        let open_logs = Arc::new(OpenLogs::within_limits_of_os());
+        let storage = Storage { world, identity: Arc::clone(&endpoint.identity), open_logs };
         Ok(Self {
             endpoint: Arc::new(endpoint),
             storage: Arc::new(storage),

@@ -26,7 +26,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
-use super::wal::{Record, Wal, closed};
+use super::wal::{OpenLogs, Record, Wal, closed};
 use crate::raft::formats::checkpoint::Checkpoint;
 use crate::raft::formats::types::{
     Ballot, Change, Content, Entry, History, Id, LogId, StoredEntry, Types, Vote, content_bytes, next_index,
@@ -279,7 +279,7 @@ impl Log {
     pub(crate) fn open(
         directory: &Path,
         checkpoint: &Checkpoint,
-        open_logs: &Arc<()>,
+        open_logs: &Arc<OpenLogs>,
         world: Arc<dyn World>,
         stream: Arc<WriteAhead>,
     ) -> io::Result<Self> {

@@ -18,6 +18,7 @@ use tokio::time::Instant;
 
 use super::file::{read_file, write_file};
 use super::identity::Identity;
+use super::wal::OpenLogs;
 use crate::raft::formats::checkpoint::Checkpoint;
 use crate::raft::formats::types::{Key, ReplicaId};
 use crate::raft::world::World;
@@ -32,7 +33,7 @@ pub(crate) struct Storage {
     pub(crate) world: Arc<dyn World>,
     pub(crate) identity: Arc<Identity>,
     /// Each open log has a clone.
-    pub(crate) open_logs: Arc<()>,
+    pub(crate) open_logs: Arc<OpenLogs>,
 }
 
 /// Where a replica is stored.

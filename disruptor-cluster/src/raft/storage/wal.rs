@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use disruptor_engine::system::Limit;
 use disruptor_journal::tools::Patch;
 use disruptor_journal::{Check, Encoder, Error, Journal, Options, Reader, Retention, Sequence, Suspended};
 use serde::{Deserialize, Serialize};
@@ -24,9 +25,14 @@ const CHUNK_BYTES: usize = 256 << 10;
 /// filling new ones with zeroes.
 const KEPT_BYTES: u64 = 32 << 20;
 
-/// With more open logs than this, a log is suspended right after writing no events. When a server with
-/// thousands of idle pipelines fails, the others would otherwise run out of files.
-const MAX_OPEN_LOGS: usize = 64;
+/// The bounds of `OpenLogs::max`.
+const MIN_OPEN_LOGS: usize = 64;
+const MAX_OPEN_LOGS: usize = 256;
+
+/// Within those bounds, one log may stay open for each this many files and threads that the OS allows. A log
+/// has a thread and about six files, and the rest is left to pipelines and connections.
+const ALLOWED_FILES_PER_LOG: usize = 64;
+const ALLOWED_THREADS_PER_LOG: usize = 16;
 
 const ERASURES_PER_RETENTION_AGE: u32 = 4;
 
@@ -42,11 +48,28 @@ pub(crate) enum Record {
     History(History),
 }
 
+/// Counts a node's open logs, each of which has a clone of the `Arc` around this.
+pub(crate) struct OpenLogs {
+    /// With more open logs than this, a log is suspended right after writing no events. When a server with
+    /// thousands of idle pipelines fails, the others would otherwise run out of files. But an election takes
+    /// several such writes, and opening the log again for each of them slows it down.
+    max: usize,
+}
+
+impl OpenLogs {
+    pub(crate) fn within_limits_of_os() -> Self {
+        // Every system limits files, so a limit that isn't reported may be low.
+        let by_files = Limit::Files.value().unwrap_or(0) / ALLOWED_FILES_PER_LOG;
+        let by_threads = Limit::Threads.value().unwrap_or(usize::MAX) / ALLOWED_THREADS_PER_LOG;
+        Self { max: by_files.min(by_threads).clamp(MIN_OPEN_LOGS, MAX_OPEN_LOGS) }
+    }
+}
+
 pub(crate) struct Wal {
     /// `None` after a failure, because a failed sync must not be retried.
     files: Option<Files>,
     /// Each open log of the node has a clone.
-    open_logs: std::sync::Weak<()>,
+    open_logs: std::sync::Weak<OpenLogs>,
     buffer: Vec<u8>,
     directory: PathBuf,
     options: Options,
@@ -55,7 +78,7 @@ pub(crate) struct Wal {
 
 enum Files {
     /// With the clone that counts it among the open logs.
-    Open(Box<Journal>, Option<Arc<()>>),
+    Open(Box<Journal>, Option<Arc<OpenLogs>>),
     Suspended(Box<Suspended>),
 }
 
@@ -233,7 +256,7 @@ impl Wal {
         directory: &Path,
         from: Sequence,
         known_end: Sequence,
-        open_logs: &Arc<()>,
+        open_logs: &Arc<OpenLogs>,
         load: impl FnMut(Sequence, Record),
     ) -> io::Result<(Self, Sequence)> {
         let options = journal_options(directory, from);
@@ -265,10 +288,15 @@ impl Wal {
         self.files = Some(Files::Open(journal, counted_as_open));
         // Each open log holds a clone of `open_logs`. If there are many, an idle log gives its files back.
         let is_idle = was_suspended && !has_events;
-        if is_idle && self.open_logs.strong_count() > MAX_OPEN_LOGS {
+        if is_idle && self.are_too_many_open() {
             self.suspend()?;
         }
         Ok(end)
+    }
+
+    fn are_too_many_open(&self) -> bool {
+        let open = self.open_logs.strong_count();
+        self.open_logs.upgrade().is_some_and(|logs| open > logs.max)
     }
 
     /// Encodes the records, and appends them to the journal as one batch.
