@@ -8,7 +8,7 @@ use disruptor_engine::{Sequence, lock};
 use tokio::sync::watch;
 
 use super::node::Node;
-use super::registry::Folded;
+use super::registry::{Folded, MAX_EDIT_BYTES};
 use super::replica::LEADER_TIMEOUT;
 use crate::listing::{List, Listing, Slot};
 use crate::raft::formats::edit::{Edit, Founding};
@@ -69,6 +69,14 @@ impl Node {
     /// Publishes an edit, and reads the list once it includes that edit.
     async fn edit<T>(&self, edit: &Edit, read: impl Fn(&Folded) -> T) -> io::Result<T> {
         let edit = bytes::Bytes::from(serde_json::to_vec(edit)?);
+        // The leader would refuse it too, but only after the threads of both nodes have copied it.
+        if edit.len() > MAX_EDIT_BYTES {
+            return Err(io::Error::other(format!(
+                "its definition is stored as {} bytes, but the limit is {MAX_EDIT_BYTES}; make its examples \
+                 smaller, or nest them less deeply",
+                edit.len()
+            )));
+        }
         self.call_and_read(|| Call::Publish(edit.clone()), read).await
     }
 

@@ -15,7 +15,7 @@ use crate::raft::storage::wal::closed;
 use crate::replication::Host;
 
 /// A definition has at most 2 MiB, and escaping it can make it several times as long.
-const MAX_EDIT_BYTES: usize = 16 << 20;
+pub(super) const MAX_EDIT_BYTES: usize = 16 << 20;
 
 /// Returns the options of the stream that holds the list. That stream has no window of recent events or ids,
 /// and keeps writing even if the disk is nearly full.
