@@ -24,6 +24,10 @@ pub(crate) type Vote = alias::VoteOf<Types>;
 pub(crate) type Entry = alias::EntryOf<Types>;
 pub(crate) type Membership = openraft::Membership<ReplicaId, Member>;
 
+/// From this size on, jobs encode and decode an append, and apply an entry. One thread runs all groups and
+/// connections of a node, and the other nodes hold elections if that thread is busy for a lease.
+pub(crate) const LARGE_BYTES: usize = 2 << 20;
+
 /// A replica's id in its group. A replica that may have forgotten something gets a new one.
 pub(crate) type ReplicaId = u64;
 
@@ -209,7 +213,7 @@ impl Change {
     /// Returns about how much memory it holds.
     pub(crate) fn bytes(&self) -> usize {
         match self {
-            Self::Events(events) => events.0.size() + size_of_val(events.0.ends()),
+            Self::Events(events) => events.bytes(),
             Self::Progress(consumers) => consumers.iter().map(ConsumerProgress::bytes).sum(),
             Self::State(part) | Self::DeadLetter(part) => part.bytes.len(),
             Self::Begin(_) | Self::Removed(_) => 0,
@@ -256,6 +260,13 @@ impl fmt::Debug for Part {
 /// Encoded as the first sequence, each event's length, and the events' bytes.
 #[derive(Clone)]
 pub(crate) struct Events(pub(crate) Arc<Batch>);
+
+impl Events {
+    /// Returns about how much memory it holds.
+    pub(crate) fn bytes(&self) -> usize {
+        self.0.size() + size_of_val(self.0.ends())
+    }
+}
 
 impl fmt::Debug for Events {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -250,8 +250,10 @@ impl Embedded {
         limit: Duration,
     ) -> Result<Option<Vec<u8>>, Error> {
         let Some(peer) = self.node().endpoint.peers.named(node) else { return Ok(None) };
+        let (number, reply) = peer.link.begin_call();
+        peer.link.send_large(number, &Request::Relay(request.into()));
         let call = async {
-            match timeout(limit, peer.link.call(&Request::Relay(request.into()))).await?? {
+            match timeout(limit, reply).await?? {
                 Reply::Relayed(response) => Ok(Some(response.into())),
                 Reply::Done => Ok(None),
                 _ => Err(unexpected()),

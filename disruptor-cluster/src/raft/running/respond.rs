@@ -13,7 +13,7 @@ use crate::raft::formats::message::{Call, Protocol, Reply, Request};
 use crate::raft::formats::types::{Ballot, History, Id, Key, Member, ReplicaId, Types, next_index};
 use crate::raft::storage::store::Repair;
 use crate::raft::transport::connect::Incoming;
-use crate::raft::transport::link::{Link, frame};
+use crate::raft::transport::link::Link;
 use crate::raft::world::World;
 
 /// A follower takes no more entries while this many committed bytes wait to be applied.
@@ -31,13 +31,13 @@ fn refusal(error: impl ToString) -> Reply {
 /// A request that may block is passed to a job, which sends the reply itself.
 pub(super) async fn respond(node: Arc<Node>, Incoming { caller, link, number, request }: Incoming) {
     let world = &*node.endpoint.world;
-    let Ok(decoded) = postcard::from_bytes::<Request>(&request) else {
+    let Ok(decoded) = link.decode(request, world).await else {
         return link.send(number, &refusal("the request is unknown; run the same version on all servers"));
     };
     let reply = match decoded {
         Request::Relay(request) => match lock(&node.relay).clone() {
             Some(relay) => {
-                let job = move || link.send(number, &Reply::Relayed(relay(&request).into()));
+                let job = move || link.send_large(number, &Reply::Relayed(relay(&request).into()));
                 return world.run(Box::new(job));
             }
             // This tells the caller that the node serves no relayed requests.
@@ -100,7 +100,7 @@ fn respond_from_disk(
 ) {
     world.run(Box::new(move || {
         let reply = read().unwrap_or_else(refusal);
-        link.send_frame(frame(number, &reply, Vec::new()));
+        link.send_large(number, &reply);
     }));
 }
 

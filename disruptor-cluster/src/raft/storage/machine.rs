@@ -30,7 +30,7 @@ use super::wal::closed;
 use crate::raft::formats::checkpoint::Checkpoint;
 use crate::raft::formats::message::Past;
 use crate::raft::formats::types::{
-    Applied, Ballot, Change, Content, Events, Id, LogId, Part, StoredEntry, Types,
+    Applied, Ballot, Change, Content, Events, Id, LARGE_BYTES, LogId, Part, StoredEntry, Types, content_bytes,
 };
 use crate::raft::world::World;
 use crate::replication::consumers::is_awaited;
@@ -474,7 +474,14 @@ impl Machine {
         if !is_own {
             self.wait_for_journal().await;
         }
-        self.stream.commit(&events.0).map_err(io::Error::other)?;
+        // Committing takes time for each event's id and timer.
+        let committed = if events.bytes() < LARGE_BYTES {
+            self.stream.commit(&events.0)
+        } else {
+            let batch = Arc::clone(&events.0);
+            self.unblock(move |machine| machine.stream.commit(&batch)).await
+        };
+        committed.map_err(io::Error::other)?;
         Ok(events.0.end())
     }
 
@@ -516,10 +523,17 @@ impl RaftStateMachine<Types> for Machine {
     where
         S: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + Send,
     {
+        let mut bytes_since_pause = 0;
         while let Some((entry, responder)) = entries.try_next().await? {
+            bytes_since_pause += content_bytes(&entry);
             self.apply_entry(entry.into()).await?;
             if let Some(responder) = responder {
                 responder.send(());
+            }
+            // A long backlog must not keep the node's thread from sending its pings.
+            if bytes_since_pause >= LARGE_BYTES {
+                bytes_since_pause = 0;
+                tokio::task::yield_now().await;
             }
         }
         Ok(())

@@ -2,12 +2,14 @@
 //!
 //! | module | purpose |
 //! |---|---|
+//! | `large` | the largest entries leave the thread of all groups free for pings |
 //! | `machines` | simulated networks and disks |
 //! | `seeded` | a process for each seed, so that it repeats exactly |
 //! | `servers` | nodes on those machines, and the invariants |
 //! | `simulation` | the faults |
 //! | `storage` | openraft's suite |
 
+mod large;
 mod machines;
 mod seeded;
 mod servers;

@@ -25,7 +25,7 @@ use tokio::time::{Instant, Sleep};
 use super::link::{Link, Pending, unexpected};
 use super::network::{Client, Network, unreachable};
 use crate::raft::formats::message::{Protocol, Reply};
-use crate::raft::formats::types::{Ballot, Id, Types, content_bytes};
+use crate::raft::formats::types::{Ballot, Id, LARGE_BYTES, Types, content_bytes};
 
 /// From this size on, the cost of a batch depends more on its bytes than on what each append costs anyway.
 pub(crate) const BULK_BYTES: usize = 8 << 10;
@@ -71,6 +71,7 @@ impl NetStreamAppend<Types> for Client {
                 flights: VecDeque::new(),
                 bytes: 0,
                 heard: Instant::now(),
+                encoding: None,
                 held: None,
                 announced: None,
                 trailing: None,
@@ -115,6 +116,8 @@ struct Appends<'a, S> {
     bytes: usize,
     /// When the oldest flight became the oldest.
     heard: Instant,
+    /// The job that encodes and queues a large request. No later request may be sent before it has ended.
+    encoding: Option<BoxFuture<'static, ()>>,
     held: Option<Held>,
     /// When a request last announced a commit.
     announced: Option<Instant>,
@@ -142,6 +145,7 @@ fn has_uncommitted(request: &AppendEntriesRequest<Types>) -> bool {
 impl<S> Appends<'_, S> {
     /// Sends an append request, and adds it to `flights`, where it awaits its reply.
     fn send(&mut self, request: AppendEntriesRequest<Types>) {
+        assert!(self.encoding.is_none(), "no append overtakes a large one");
         let vote = request.vote.into();
         let bytes: usize = request.entries.iter().map(content_bytes).sum();
         let delay = commit_delay(&request);
@@ -151,8 +155,9 @@ impl<S> Appends<'_, S> {
         let previous = request.prev_log_id.map(Into::into);
         let entries = request.entries.into_iter().map(Into::into).collect();
         let checked = self.client.network.log.stream().checked();
+        let append = Protocol::Append { vote, previous, entries, committed, checked };
         let reply =
-            self.client.send(&self.link, Protocol::Append { vote, previous, entries, committed, checked });
+            if bytes < LARGE_BYTES { self.client.send(&self.link, append) } else { self.send_in_job(append) };
         if self.flights.is_empty() {
             // This request is now the oldest in flight, so its timeout starts.
             self.heard = now;
@@ -161,6 +166,22 @@ impl<S> Appends<'_, S> {
         self.bytes += bytes;
         // This request replaces any request without entries that was held back.
         self.held = None;
+    }
+
+    /// Starts the job for a large append, and returns the future of the reply.
+    fn send_in_job(&mut self, append: Protocol) -> Pending {
+        let request = self.client.request(append);
+        let link = Arc::clone(&self.link);
+        let (number, reply) = link.begin_call();
+        let job = self.client.network.endpoint.world.unblock(move || link.send_large(number, &request));
+        self.encoding = Some(job.boxed());
+        reply
+    }
+
+    /// Whether no job is encoding a request any more. If one is, its end wakes the task.
+    fn has_encoded(&mut self, context: &mut Context<'_>) -> bool {
+        self.encoding.take_if(|job| job.poll_unpin(context).is_ready());
+        self.encoding.is_none()
     }
 
     /// Holds back a trailing follower's next entries until `end`. There is no pause if this request leaves
@@ -242,12 +263,14 @@ impl<S> Appends<'_, S> {
         }
     }
 
-    /// Sends the requests that openraft has ready, unless the follower trails or too much is in flight.
+    /// Sends the requests that openraft has ready, unless the follower trails, too much is in flight, or a
+    /// large request is being encoded.
     fn take_requests(&mut self, context: &mut Context<'_>)
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + Unpin,
     {
-        while self.trails_until().is_none()
+        while self.has_encoded(context)
+            && self.trails_until().is_none()
             && self.flights.len() < MAX_IN_FLIGHT_APPENDS
             && self.bytes < MAX_IN_FLIGHT_BYTES
             && let Poll::Ready(Some(request)) = self.input.poll_next_unpin(context)

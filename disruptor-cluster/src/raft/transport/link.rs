@@ -1,7 +1,7 @@
 //! Calls and replies on one connection.
 //!
-//! A frame is its body's length and its call's number, both `u64` and little-endian, and then the body. The
-//! dialling node calls, and the other replies in any order. Both send pings, which have the number 0.
+//! Each is a frame with the call's number. The dialling node calls, and the other replies in any order. Both
+//! send pings, which have the number 0.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -11,25 +11,18 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::Bytes;
 use disruptor_engine::lock;
 use serde::Serialize;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::io::AsyncWrite;
 use tokio::sync::{Notify, oneshot};
 
-use crate::raft::formats::message::{Reply, Request};
-use crate::raft::formats::types::encode;
-use crate::raft::world::Socket;
+use super::frames::{Output, read};
+use crate::raft::formats::message::{Call, Reply, Request};
+use crate::raft::formats::types::LARGE_BYTES;
+use crate::raft::world::{Socket, World};
 
 pub(crate) const PING: u64 = 0;
-
-const HEAD_BYTES: usize = 16;
-
-/// How much is read at a time. A larger frame gets a buffer of its own.
-const READ_BYTES: usize = 64 << 10;
-
-/// The buffer for a frame grows by at most this much, so that a wrong length can't allocate the memory.
-const MAX_GROWTH_BYTES: usize = 64 << 20;
 
 /// A connection is dead when this many of our pings in a row have passed without a byte from the peer.
 /// Counting pings instead of time keeps a node that was paused from blaming its peers.
@@ -39,11 +32,14 @@ const MAX_SILENT_PINGS: u32 = 4;
 pub(crate) struct Link {
     state: Mutex<State>,
     has_output: Notify,
+    /// Held while a large request is decoded. The lock is fair, so no append overtakes another. The leader's
+    /// openraft would take the resulting conflict for a loss of entries.
+    raft_order: tokio::sync::Mutex<()>,
 }
 
 #[derive(Default)]
 struct State {
-    output: Vec<Vec<u8>>,
+    output: Output,
     calls: BTreeMap<u64, oneshot::Sender<Bytes>>,
     last_call: u64,
     is_closed: bool,
@@ -58,38 +54,39 @@ impl Drop for CloseOnDrop<'_> {
     }
 }
 
-/// Appends a frame to `into`, and returns that buffer.
-pub(crate) fn frame(number: u64, body: &impl Serialize, mut into: Vec<u8>) -> Vec<u8> {
-    let start = into.len();
-    // The length is filled in once the body is encoded.
-    into.extend([[0; 8], number.to_le_bytes()].as_flattened());
-    let mut into = encode(body, into);
-    let length = (into.len() - start - HEAD_BYTES) as u64;
-    into[start..start + 8].copy_from_slice(&length.to_le_bytes());
-    into
-}
-
 impl Link {
-    /// Queues a frame, unless the link is closed.
-    pub(crate) fn send(&self, number: u64, body: &impl Serialize) {
+    /// Lets `add` add frames to the output, unless the link is closed.
+    fn queue(&self, add: impl FnOnce(&mut Output)) {
         let mut state = lock(&self.state);
         if !state.is_closed {
-            // Append to the last buffer while it is small, so that small frames share one write.
-            let buffer = state.output.pop_if(|last| last.len() < READ_BYTES).unwrap_or_default();
-            state.output.push(frame(number, body, buffer));
+            add(&mut state.output);
             self.has_output.notify_one();
         }
     }
 
-    /// Sends a large [frame], which another thread has encoded.
-    pub(crate) fn send_frame(&self, frame: Vec<u8>) {
-        lock(&self.state).output.push(frame);
-        self.has_output.notify_one();
+    /// Encodes and queues a frame, unless the link is closed.
+    pub(crate) fn send(&self, number: u64, body: &impl Serialize) {
+        self.queue(|output| output.push(number, body));
+    }
+
+    /// Like `send`, for a frame that may be large, and so only off the node's thread. It encodes without the
+    /// lock, which the pings need.
+    pub(crate) fn send_large(&self, number: u64, body: &impl Serialize) {
+        let mut frame = Output::default();
+        frame.push(number, body);
+        self.queue(|output| output.append(frame));
     }
 
     /// Queues a request, and returns the future of its reply. The request is queued even before that future
     /// is polled, so requests arrive in the order of the calls. On a closed link, the future fails.
     pub(crate) fn call(&self, request: &Request) -> Pending {
+        let (number, reply) = self.begin_call();
+        self.send(number, request);
+        reply
+    }
+
+    /// Returns the number under which the caller must send its request, and the future of the reply.
+    pub(crate) fn begin_call(&self) -> (u64, Pending) {
         let (sender, reply) = oneshot::channel();
         let mut state = lock(&self.state);
         state.last_call += 1;
@@ -97,9 +94,26 @@ impl Link {
         if !state.is_closed {
             state.calls.insert(number, sender);
         }
-        drop(state);
-        self.send(number, request);
-        Pending(reply)
+        (number, Pending(reply))
+    }
+
+    /// Decodes a request that has arrived, in a job if it is large. Raft's messages come out in the order in
+    /// which they went in.
+    pub(crate) async fn decode(
+        &self,
+        request: Bytes,
+        world: &(dyn World + 'static),
+    ) -> postcard::Result<Request> {
+        if request.len() >= LARGE_BYTES {
+            let _turn = self.raft_order.lock().await;
+            return world.unblock(move || postcard::from_bytes(&request)).await;
+        }
+        let decoded = postcard::from_bytes(&request)?;
+        // Other calls don't wait, because a disk that hangs may have taken all threads for jobs.
+        if matches!(decoded, Request::Group(_, _, Call::Raft(..))) {
+            let _turn = self.raft_order.lock().await;
+        }
+        Ok(decoded)
     }
 
     /// Passes a reply to its caller.
@@ -153,64 +167,13 @@ impl Link {
     }
 
     async fn write(&self, mut socket: impl AsyncWrite + Unpin) -> io::Result<()> {
-        let mut output = Vec::new();
+        let mut output = Output::default();
         loop {
             self.has_output.notified().await;
             std::mem::swap(&mut output, &mut lock(&self.state).output);
-            for frames in output.drain(..) {
-                socket.write_all(&frames).await?;
-            }
-            socket.flush().await?;
+            output.write_to(&mut socket).await?;
         }
     }
-}
-
-/// Passes each frame's number and body to `receive`, until the connection fails. `heard` is called whenever
-/// bytes arrive.
-async fn read(
-    mut socket: impl AsyncRead + Unpin,
-    heard: impl Fn(),
-    mut receive: impl FnMut(u64, Bytes),
-) -> io::Result<()> {
-    let mut buffer = BytesMut::new();
-    loop {
-        let missing_bytes = receive_whole_frames(&mut buffer, &mut receive);
-        make_room(&mut buffer, missing_bytes.min(MAX_GROWTH_BYTES));
-        if socket.read_buf(&mut buffer).await? == 0 {
-            return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "it has closed the connection"));
-        }
-        heard();
-    }
-}
-
-/// Makes room in the buffer for the next read. `missing_bytes` is how much the next frame still lacks.
-fn make_room(buffer: &mut BytesMut, missing_bytes: usize) {
-    let room = buffer.capacity() - buffer.len();
-    // Reserving may copy the buffer, so it waits until the room is too small for a useful read.
-    let smallest_read = READ_BYTES / 16;
-    let useful_read = missing_bytes.clamp(smallest_read, READ_BYTES);
-    if room < useful_read {
-        buffer.reserve(missing_bytes.max(READ_BYTES));
-    }
-}
-
-/// Removes the whole frames from the buffer, and passes them to `receive`. Returns how many bytes the next
-/// frame lacks, or how many its head lacks if the frame's length is still unknown.
-fn receive_whole_frames(buffer: &mut BytesMut, receive: &mut impl FnMut(u64, Bytes)) -> usize {
-    while let Some(mut head) = buffer.get(..HEAD_BYTES) {
-        let body_bytes = head.get_u64_le() as usize;
-        let number = head.get_u64_le();
-        let frame_bytes = body_bytes.saturating_add(HEAD_BYTES);
-        if buffer.len() < frame_bytes {
-            return frame_bytes - buffer.len();
-        }
-        receive(number, buffer.split_to(frame_bytes).freeze().slice(HEAD_BYTES..));
-        if frame_bytes > 16 * READ_BYTES {
-            // The buffer would otherwise keep the memory of this large frame.
-            *buffer = BytesMut::from(&buffer[..]);
-        }
-    }
-    HEAD_BYTES - buffer.len()
 }
 
 /// A call whose reply is due. A refusal is an error.

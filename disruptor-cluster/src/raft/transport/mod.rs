@@ -2,7 +2,7 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `link` | calls and replies on one connection |
+//! | `frames`, `link` | the frames on one connection, and its calls and replies |
 //! | `greeting` | how a connection begins |
 //! | `peers`, `addresses` | the nodes that are connected, and the addresses that outlast a restart |
 //! | `endpoint`, `connect` | this node's end of all connections, and how it dials and accepts them |
@@ -14,6 +14,7 @@ pub(super) mod addresses;
 pub(super) mod appends;
 pub(super) mod connect;
 pub(super) mod endpoint;
+pub(super) mod frames;
 pub(super) mod greeting;
 pub(super) mod link;
 pub(super) mod network;

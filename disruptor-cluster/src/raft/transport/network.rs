@@ -99,8 +99,12 @@ impl Client {
     }
 
     pub(super) fn send(&self, link: &Link, message: Protocol) -> Pending {
+        link.call(&self.request(message))
+    }
+
+    pub(super) fn request(&self, message: Protocol) -> Request {
         let history = self.network.log.state().history;
-        link.call(&Request::Group(self.network.key.clone(), history, Call::Raft(self.target, message)))
+        Request::Group(self.network.key.clone(), history, Call::Raft(self.target, message))
     }
 
     async fn call(&self, message: Protocol) -> io::Result<Reply> {
