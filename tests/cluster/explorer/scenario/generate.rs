@@ -55,6 +55,7 @@ const ACTIONS: &[Kind] = &[
     kind(2, Needs::Nothing, &["wait {long}"]),
     kind(2, Needs::Cluster, &["cut {all|{some}} --for 5min\nwait {long}"]),
     kind(4, Needs::Nothing, &["burst {20|60} --padding {20000|200000}"]),
+    kind(1, Needs::Nothing, &["burst {1|2} --padding 3500000"]),
     kind(1, Needs::Nothing, &["stall {one}"]),
     kind(
         8,

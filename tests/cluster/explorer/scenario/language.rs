@@ -96,7 +96,11 @@ const MAX_SCRUB_INTERVAL: Duration = Duration::from_secs(10);
 const MAX_JUMP_SECONDS: i64 = 365 * 86_400;
 
 /// An event's default limit is 1 MiB.
-const MAX_PADDING_BYTES: i64 = 1_000_000;
+pub(crate) const MAX_PADDING_BYTES: i64 = 1_000_000;
+
+/// A request with more padding than one event may have consists of this many events.
+pub(crate) const MAX_BATCH_EVENTS: usize = 12;
+const MAX_BURST_PADDING_BYTES: i64 = MAX_PADDING_BYTES * MAX_BATCH_EVENTS as i64;
 
 #[derive(Clone, Copy, PartialEq, ValueEnum)]
 pub(crate) enum Names {
@@ -124,7 +128,7 @@ pub(crate) enum Action {
     /// Publish so many requests, one after the other
     Burst {
         requests: u32,
-        #[arg(long, default_value_t = 0, value_parser = value_parser!(u32).range(..=MAX_PADDING_BYTES))]
+        #[arg(long, default_value_t = 0, value_parser = value_parser!(u32).range(..=MAX_BURST_PADDING_BYTES))]
         padding: u32,
     },
     /// Send half a request, and then nothing

@@ -20,7 +20,10 @@ use std::time::Duration;
 use clap::Parser;
 
 pub(crate) use generate::generate;
-pub(crate) use language::{Action, BackupOptions, Damage, Fault, Harm, Names, Place, Setup, Span, Who};
+pub(crate) use language::{
+    Action, BackupOptions, Damage, Fault, Harm, MAX_BATCH_EVENTS, MAX_PADDING_BYTES, Names, Place, Setup,
+    Span, Who,
+};
 pub(crate) use shrink::shrink;
 
 /// Its lines are valid, and have no comments.

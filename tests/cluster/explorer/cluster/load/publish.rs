@@ -8,8 +8,7 @@ use crate::cluster::finding::{Checked, ensure};
 use crate::cluster::http::{API, Request, Response};
 use crate::cluster::model::{Existence, ORDERS, TARGETS};
 use crate::cluster::server::Server;
-
-const MAX_BATCH_EVENTS: usize = 12;
+use crate::scenario::{MAX_BATCH_EVENTS, MAX_PADDING_BYTES};
 
 impl Cluster {
     fn new_event(&self, padding: u32) -> Value {
@@ -27,7 +26,13 @@ impl Cluster {
         server: Option<&'static Server>,
         padding: u32,
     ) -> Result<(), String> {
-        let count = if fastrand::u8(..4) == 0 { fastrand::usize(2..=MAX_BATCH_EVENTS) } else { 1 };
+        let count = if i64::from(padding) > MAX_PADDING_BYTES {
+            MAX_BATCH_EVENTS
+        } else if fastrand::u8(..4) == 0 {
+            fastrand::usize(2..=MAX_BATCH_EVENTS)
+        } else {
+            1
+        };
         let events: Vec<_> = (0..count).map(|_| self.new_event(padding / count as u32)).collect();
         let query = if fastrand::bool() { format!("?key=k{}", fastrand::u8(..4)) } else { String::new() };
         self.send_events(server, &query, &events).await.map(drop).map_err(|response| response.to_string())
