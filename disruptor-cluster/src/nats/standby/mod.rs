@@ -337,7 +337,9 @@ impl Standby<'_> {
     /// Handles all pending heartbeats at once, so that they don't pile up while this replica is reading the
     /// log.
     async fn handle_beats(&mut self, beats: &mut Subscriber) {
-        while let Some(Some(beat)) = beats.next().now_or_never() {
+        // tokio would otherwise hand out only 128 at a time. With a slow disk, more than that arrive during
+        // one read, and the lag would be measured against ever older heartbeats.
+        while let Some(Some(beat)) = tokio::task::unconstrained(beats.next()).now_or_never() {
             self.handle_beat(&beat).await;
         }
     }
