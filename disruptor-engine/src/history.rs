@@ -7,7 +7,7 @@
 //!
 //! | holder of a sequence | what happens at the history's end |
 //! |---|---|
-//! | a position, an outcome, a timer | it is rolled back, if it lies beyond the end |
+//! | a position, an outcome, a timer, a saved id | it is rolled back, if it lies beyond the end |
 //! | a consumer's snapshot | if it includes lost events, it is moved aside, and the consumer starts over |
 //! | a group | it is rolled back, and the run that gave out its leases is sealed at the end |
 //! | a worker's lease | it names its run, and counts only for the events before that run's end |
@@ -28,7 +28,7 @@ use crate::group::{self, GROUP_STAGE_PREFIX, saved};
 use crate::lock::lock;
 use crate::registry::{Consumers, GROUP_PREFIX, Named};
 use crate::stream::StreamCore;
-use crate::{Error, Stream};
+use crate::{Error, Stream, id_notes};
 
 /// Whether a consumer's position or saved state includes events from `end` on.
 pub(crate) fn is_ahead(consumers: &Consumers, named: &Named, end: Sequence) -> bool {
@@ -55,6 +55,8 @@ pub(crate) fn roll_back(consumers: &Consumers, named: &Named, events: Range<Sequ
 fn move_note_back(note: &Named, end: Sequence) -> Result<(), Error> {
     // A damaged note is reported when it is read.
     if let Ok(Some((_, value))) = note.load_snapshot() {
+        // The id of a lost event would make the stream drop that event when it is sent again.
+        let value = if id_notes::is_id_note(&note.name) { id_notes::cut(&value, end) } else { value };
         note.save_snapshot(end, &value)?;
     }
     Ok(())

@@ -22,6 +22,7 @@ pub struct Options {
     pub(crate) window: usize,
     pub(crate) memory: Account,
     pub(crate) id_window: Sequence,
+    pub(crate) kept_id_prefix: Option<&'static str>,
     pub(crate) segment_size: u64,
     pub(crate) first_sequence: Sequence,
     pub(crate) retention: Retention,
@@ -51,6 +52,7 @@ impl Default for Options {
             window: 16 << 20,
             memory: Account::default(),
             id_window: 100_000,
+            kept_id_prefix: None,
             segment_size: 256 << 20,
             first_sequence: 0,
             retention: Retention::All,
@@ -146,6 +148,17 @@ impl Options {
     /// 100,000. Opening the stream reads this many events.
     pub fn id_window(self, events: u32) -> Self {
         Self { id_window: events.into(), ..self }
+    }
+
+    /// Saves the ids that begin with this prefix, so that the stream still knows them after retention has
+    /// removed their events. They count for as long as they are in the [id window](Self::id_window), unless
+    /// the disk or the [memory budget](Self::memory) is full.
+    ///
+    /// This is for publishers that send their last events again after a crash, however late. Unless retention
+    /// is [shared](Self::share_retention), ids may be saved up to a minute after their events are removed, so
+    /// such a publisher must also call [`hold_retention`](crate::Publisher::hold_retention).
+    pub fn keep_ids(self, prefix: &'static str) -> Self {
+        Self { kept_id_prefix: Some(prefix), ..self }
     }
 
     /// Sets the maximum size of a segment file: a multiple of 4,096 bytes, up to 1 GiB.

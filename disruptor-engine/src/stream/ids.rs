@@ -1,14 +1,17 @@
 //! The ids and idempotency keys of recent events, used to deduplicate retries.
 //!
 //! They are rebuilt from the journal when a stream is opened, and from the replicated events on a standby.
+//! `kept_ids` adds some whose events retention has removed.
 
 use std::collections::{HashMap, VecDeque};
+use std::ops::Range;
 use std::sync::Arc;
 
 use disruptor_runtime::Sequence;
 
 use crate::envelope::{Event, Message};
 use crate::error::PublishError;
+use crate::id_notes::PlainId;
 use crate::idempotency::{IdempotencyKey, Next, Position, split_number};
 use crate::memory::{Account, Reservation, Use};
 
@@ -206,6 +209,33 @@ impl Ids {
     /// Returns the sequence of the event with this plain id.
     pub(crate) fn find(&self, id: &str) -> Option<Sequence> {
         self.keys.get(id).map(|entry| entry.first().sequence)
+    }
+
+    /// Returns the plain ids that begin with `prefix`, of the events with these sequences.
+    pub(super) fn plain_with_prefix(&self, prefix: &str, sequences: Range<Sequence>) -> Vec<PlainId> {
+        let mut ids = Vec::new();
+        for (sequence, id) in &self.order {
+            if !id.starts_with(prefix) || !sequences.contains(sequence) {
+                continue;
+            }
+            if self.keys.get(id).is_some_and(|entry| entry.origin == Origin::Plain) {
+                ids.push(PlainId { sequence: *sequence, id: Arc::clone(id) });
+            }
+        }
+        ids
+    }
+
+    /// Adds those of these ids that are unknown. Their events may be older than the known ones.
+    pub(super) fn add_earlier(&mut self, ids: &[PlainId]) {
+        // Only requests with an idempotency key are compared by their digests.
+        let no_digest = 0;
+        for PlainId { sequence, id } in ids {
+            if !self.keys.contains_key(id) {
+                self.add(id, *sequence, no_digest);
+            }
+        }
+        // `evict` expects the oldest keys at the front.
+        self.order.make_contiguous().sort_by_key(|(sequence, _)| *sequence);
     }
 
     /// Compares a request's events, given by their digests, with the events stored under its key. Returns
@@ -492,6 +522,22 @@ mod tests {
         assert_eq!(["b", "c", "d"].map(|id| ids.find(id)), [Some(5), None, None]);
         ids.add("c", 9, 0);
         assert_eq!(ids.find("c"), Some(9));
+    }
+
+    #[test]
+    fn earlier_ids_expire_before_the_known_ones_and_replace_none() {
+        let mut ids = Ids::new(10);
+        ids.add("route/b", 5, 0);
+        ids.add_to_key(KEY("route/key"), 6, &[0]);
+        ids.add("other", 7, 0);
+        let earlier = [("route/a", 1), ("route/b", 2)];
+        ids.add_earlier(&earlier.map(|(id, sequence)| PlainId { sequence, id: id.into() }));
+        let sequences = |ids: &Ids| {
+            ids.plain_with_prefix("route/", 0..20).iter().map(|id| id.sequence).collect::<Vec<_>>()
+        };
+        assert_eq!(sequences(&ids), [1, 5]);
+        ids.add("last", 11, 0);
+        assert_eq!(sequences(&ids), [5]);
     }
 
     #[test]

@@ -5,7 +5,7 @@
 //! | publishing | `publisher`, `ids`, `condition`, `in_flight`, `inlet`, `receipt`, `waits` |
 //! | the commit path | `commit`, `batch`, `queue`, `writer`, `write_ahead`, `window`, `signal` |
 //! | opening, failing and going idle | `state`, `journal`, `open`, `recovery`, `idle` |
-//! | what is stored beside the events | `notes`, `position`, `timer`, `lookup`, `retention` |
+//! | what is stored beside the events | `notes`, `kept_ids`, `position`, `timer`, `lookup`, `retention` |
 //! | reports | `findings`, `latency` |
 
 pub(crate) mod batch;
@@ -17,6 +17,7 @@ mod ids;
 mod in_flight;
 mod inlet;
 mod journal;
+mod kept_ids;
 mod latency;
 mod lookup;
 pub(crate) mod notes;
@@ -111,6 +112,8 @@ pub(crate) struct StreamCore {
     /// in the window.
     pub(crate) live_consumers: AtomicUsize,
     pub(crate) ids: Mutex<Ids>,
+    /// `kept_ids` has saved its ids of the events before this one.
+    first_unsaved_id: AtomicI64,
     pub(crate) consumers: Consumers,
     pub(crate) timers: Timers,
     pub(crate) notes: Notes,
@@ -292,6 +295,8 @@ impl Stream {
             // Roll back the consumers that are ahead of this stream's events. If the rollback can't be
             // stored, it still holds in memory, and their next save stores it.
             let _ = self.core.adopt_history(self.next_sequence());
+            // A replica that was copied after retention had removed events gets their ids only in the note.
+            self.core.load_kept_ids();
         }
         // Relaxed: the flag guards no other data, and `wake` orders it before the timers' next check.
         self.core.is_standby.store(false, Ordering::Relaxed);

@@ -103,6 +103,7 @@ fn load(options: Options, directory: PathBuf, tail: Tail) -> Result<Arc<StreamCo
         // because on a full disk there may be no further commit.
         core.timers.commit(committed);
     }
+    core.open_kept_ids();
     // The retention note on the disk may hold a mere proposal, which was never replicated.
     let is_decided = false;
     core.load_retention(is_decided);
@@ -162,6 +163,7 @@ fn new_core(options: Options, directory: PathBuf, tail: Tail, parts: Parts) -> A
         window: Window::new(options.window, &options.memory),
         live_consumers: AtomicUsize::new(0),
         ids: Mutex::new(ids),
+        first_unsaved_id: 0.into(),
         consumers,
         timers,
         notes: Notes::default(),

@@ -138,8 +138,7 @@ impl StreamCore {
             holds.pop_front();
         }
         let oldest = holds.front()?;
-        let window_start = self.signal.committed() - self.options.id_window;
-        Some(oldest.first.max(window_start))
+        Some(oldest.first.max(self.window_start()))
     }
 
     /// Returns a counter that rises whenever a pause of retention ends or this replica's role changes. Call
@@ -275,6 +274,11 @@ impl StreamCore {
     /// these events from readers, and then saves `first` in the retention note.
     pub(super) fn propose_retention(&self, first: Sequence, round: u64) {
         let _one_at_a_time = lock(&self.retention.proposing);
+        if !self.may_propose(first) {
+            return;
+        }
+        let first = self.save_ids_below(first);
+        // Ids that aren't saved yet may have moved `first` back.
         if !self.may_propose(first) {
             return;
         }

@@ -205,6 +205,7 @@ impl Writer {
         let _ = self.journal.apply_retention();
         schedule.reported_end = schedule.expirable_end();
         self.core.propose_retention(schedule.reported_end, round_at_start);
+        self.core.save_removed_ids();
         self.core.remove_expired_runs();
         schedule.due_at = schedule.period.map(|period| Instant::now() + period);
     }

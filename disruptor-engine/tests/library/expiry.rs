@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use disruptor_engine::{Options, Retention, Start};
+use disruptor_engine::{Message, Options, Retention, Start, Stream};
 use testkit::until;
 
 #[test]
@@ -68,9 +68,8 @@ fn ids_that_fill_their_budget_give_way_once_retention_has_removed_their_events()
     let options = Options::new().ring(64).memory(account).keep(Retention::Age(Duration::from_millis(1)));
     let stream = options.open(scratch.path()).expect("opened");
     let (hold, mut publisher) = (stream.position("hold", 0).expect("a position"), stream.publisher());
-    let mut publish = |number: u32| {
-        publisher.publish(disruptor_engine::Message::new("").id(&format!("{number:0>50000}"))).map(drop)
-    };
+    let mut publish =
+        |number: u32| publisher.publish(Message::new("").id(&format!("{number:0>50000}"))).map(drop);
     let refused = (0..10_000).find(|number| publish(*number).is_err()).expect("the budget is full");
     hold.advance(stream.next_sequence());
     hold.store().expect("stored");
@@ -90,4 +89,53 @@ fn a_hold_keeps_the_events_whose_ids_are_in_the_window() {
     let first = || stream.first_sequence().expect("readable");
     until("the events outside the window to be removed", || first() > 50);
     assert!(first() <= 60, "{}", first());
+}
+
+#[test]
+fn a_running_stream_saves_the_kept_ids_of_the_events_that_it_removes() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let options = Options::new().keep_ids("route/").keep(Retention::Age(Duration::from_millis(1)));
+    let message = Message::new("").id("route/a");
+    let stream = options.clone().open(scratch.path()).expect("opened");
+    stream.publisher().publish(message).expect("published").wait().expect("committed");
+    until("the event to expire", || stream.first_sequence().expect("readable") == 1);
+    until("its id to be saved", || stream.note("_ids-0").expect("readable").is_some());
+    drop(stream);
+    let stream = options.open(scratch.path()).expect("opened");
+    assert_eq!(stream.publisher().publish(message).expect("published").wait().expect("committed"), 0);
+}
+
+#[test]
+fn kept_ids_outlive_their_events_until_they_leave_the_window() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let open = |retention| {
+        let options = Options::new().id_window(10).keep_ids("route/").keep(retention);
+        options.open(scratch.path()).expect("opened")
+    };
+    let publish = |stream: &Stream, id: &str| {
+        stream.publisher().publish(Message::new("").id(id)).expect("published").wait().expect("committed")
+    };
+    let short = Retention::Age(Duration::from_millis(1));
+    let stream = open(Retention::All);
+    assert_eq!(["route/a", "own"].map(|id| publish(&stream, id)), [0, 1]);
+    drop(stream);
+    // Each round saves a further id, and must not lose the earlier ones.
+    for sequence in 2..5 {
+        let stream = open(short);
+        until("the events to expire", || stream.first_sequence().expect("readable") == sequence);
+        drop(stream);
+        let stream = open(Retention::All);
+        assert_eq!(publish(&stream, "route/a"), 0);
+        assert_eq!(publish(&stream, &format!("route/{sequence}")), sequence);
+    }
+
+    let stream = open(Retention::All);
+    assert_eq!(publish(&stream, "own"), 5, "an id without the prefix ends with its event");
+    for sequence in 6..11 {
+        assert_eq!(publish(&stream, &sequence.to_string()), sequence);
+    }
+    drop(stream);
+    let stream = open(Retention::All);
+    assert_eq!(publish(&stream, "route/2"), 2);
+    assert_eq!(publish(&stream, "route/a"), 11, "the window has passed it");
 }

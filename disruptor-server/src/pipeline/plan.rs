@@ -114,6 +114,10 @@ fn own_options(definition: &Definition, flow: &Flow) -> Options {
     let mut options = Options::new()
         .ring(definition.size.unwrap_or(DEFAULT_QUEUE_SLOTS))
         .wait(definition.wait_strategy.unwrap_or_default().into());
+    // Stages can't publish to a service's pipelines, where such an id would be a caller's key.
+    if definition.service.is_none() {
+        options = options.keep_ids(stages::ROUTED_ID_PREFIX);
+    }
     if let Some(keep) = definition.retention {
         options = options.keep(Keep::from(keep).0);
     }

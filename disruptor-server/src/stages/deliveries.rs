@@ -27,7 +27,7 @@ pub(super) struct Deliveries {
     /// The number of pending bytes.
     size: usize,
     /// Whether the position was stored after a delivery in this run. Until then, the events may be resent
-    /// ones, whose ids a target has only in its memory.
+    /// ones, which are further back in a target's window than their receipt shows.
     has_stored_a_delivery: bool,
 }
 
@@ -145,8 +145,8 @@ impl Deliveries {
     /// again, and a target drops these duplicates only while it remembers their ids.
     pub(super) fn must_store(&self) -> bool {
         if !self.has_stored_a_delivery {
-            // The first events after a start may be such duplicates already. A target may have their ids only
-            // in its memory, so store the position as soon as they are delivered.
+            // The first events after a start may be such duplicates already. Their ids may soon leave a
+            // target's window, so store the position as soon as they are delivered.
             return self.has_unstored_deliveries();
         }
         self.targets.values().any(|target| target.growth_since_first_unstored() > MAX_UNSTORED_EVENTS)

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 /// The prefix of the ids of routed events.
-const ID_PREFIX: &str = "route/";
+pub(crate) const ROUTED_ID_PREFIX: &str = "route/";
 
 /// An event that is waiting to be published. Servers send this struct to each other, so its fields are a wire
 /// format.
@@ -80,7 +80,7 @@ impl Delivery {
 /// The id includes the event's time, because a pipeline that is deleted and recreated restarts at sequence 0.
 pub(super) fn delivery_id(source: &str, event: &Event<'_>) -> String {
     let time = event.time().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
-    let id_from_routing = event.id().filter(|id| id.starts_with(ID_PREFIX));
+    let id_from_routing = event.id().filter(|id| id.starts_with(ROUTED_ID_PREFIX));
     let Some(id) = id_from_routing else {
         return format!("{source}/{}/{time:x}", event.sequence);
     };
@@ -92,5 +92,5 @@ pub(super) fn delivery_id(source: &str, event: &Event<'_>) -> String {
 
 /// Returns the id that an event has in the pipeline to which it is routed.
 pub(super) fn routed_id(source: &str, event: &Event<'_>) -> String {
-    format!("{ID_PREFIX}{}", delivery_id(source, event))
+    format!("{ROUTED_ID_PREFIX}{}", delivery_id(source, event))
 }

@@ -41,7 +41,7 @@ pub(crate) use ahead::forget_routed;
 use check::Check;
 pub(crate) use custom::Registry;
 pub use custom::{Stage, Verdict, replayed};
-pub(crate) use delivery::Delivery;
+pub(crate) use delivery::{Delivery, ROUTED_ID_PREFIX};
 use disruptor_api::{Definition, Problem, Secret, StageDefinition};
 use disruptor_engine::Stream;
 use handler::Recipe;

@@ -102,7 +102,7 @@ impl StreamCore {
     pub(super) fn end_of_id_window(&self) -> Sequence {
         let last_removed = self.tail().first_sequence().unwrap_or(0) - 1;
         // The end is normally the next sequence. Move it further if that is needed to expire the ids of the
-        // events that retention has removed. A restart couldn't restore those ids anyway.
+        // events that retention has removed. A restart would restore only those of `kept_ids`.
         let end_that_expires_removed = last_removed + self.options.id_window;
         self.next_sequence().max(end_that_expires_removed)
     }

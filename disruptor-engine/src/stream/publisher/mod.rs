@@ -103,7 +103,8 @@ impl Publisher {
     /// in the id window.
     ///
     /// A stream rebuilds its ids from its events when it opens, so it can't recognize the duplicate of a
-    /// removed event. Call this before you publish events that you would publish again after a crash.
+    /// removed event, unless it has [saved the id](crate::Options::keep_ids). Call this before you publish
+    /// events that you would publish again after a crash.
     pub fn hold_retention(&self, time: Duration) {
         self.core.hold_retention(time.min(MAX_HOLD));
     }

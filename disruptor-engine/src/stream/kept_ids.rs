@@ -1,0 +1,200 @@
+//! Saves the ids of [`Options::keep_ids`](crate::Options::keep_ids), so that they outlive their events.
+//!
+//! A stream that opens rebuilds its ids from its events. A publisher that has crashed may need any time before
+//! it can send its events again, and retention doesn't wait for it. So the ids go into `id_notes`:
+//!
+//! - With shared retention, the leader saves them before it proposes to remove one of their events.
+//! - Otherwise the journal removes events by itself, and the writer saves their ids at retention's next turn.
+//!   A stream also saves them when it opens, because its events may have expired while it was closed.
+//!
+//! A save covers all committed events, so the next one is due only once retention reaches newer ones.
+
+use std::sync::atomic::Ordering;
+
+use disruptor_runtime::Sequence;
+
+use super::StreamCore;
+use crate::Error;
+use crate::id_notes::{self, NOTES, PlainId};
+use crate::lock::{lock, try_lock};
+
+impl StreamCore {
+    /// Restores the ids of removed events, and saves those of the others unless retention is shared. Call
+    /// this before retention runs.
+    pub(super) fn open_kept_ids(&self) {
+        self.load_kept_ids();
+        if self.options.shares_retention {
+            return;
+        }
+        let Some(prefix) = self.prefix_to_save() else { return };
+        let committed = self.signal.committed();
+        let ids = lock(&self.ids).plain_with_prefix(prefix, self.window_start()..committed);
+        // The stream must open on a full disk too. The writer then tries again.
+        if self.save_kept_ids(&ids).is_ok() {
+            self.set_first_unsaved_id(committed);
+        }
+    }
+
+    /// Adds the saved ids whose events this stream no longer has, or has never had.
+    pub(super) fn load_kept_ids(&self) {
+        let mut ids = Vec::new();
+        for number in 0..NOTES {
+            // A damaged note is among the stream's findings, until a save or another replica replaces it.
+            if let Ok(Some(note)) = self.read_id_note(number) {
+                ids.extend(id_notes::decode(&note));
+            }
+        }
+        if ids.is_empty() {
+            return;
+        }
+        // The journal has the ids of all later events.
+        let removed = self.window_start()..self.tail().first_sequence().unwrap_or(0);
+        ids.retain(|id| removed.contains(&id.sequence));
+        lock(&self.ids).add_earlier(&ids);
+    }
+
+    /// Saves the ids of the events that the journal has removed by itself. Only the writer calls this.
+    pub(super) fn save_removed_ids(&self) {
+        if self.options.shares_retention || self.prefix_to_save().is_none() {
+            return;
+        }
+        if let Ok(first) = self.tail().first_sequence() {
+            self.save_ids_below(first);
+        }
+    }
+
+    /// Saves the ids of the events below `first`, and returns the first event that retention must keep for
+    /// now. That is `first`, unless a publisher has locked the ids.
+    pub(super) fn save_ids_below(&self, first: Sequence) -> Sequence {
+        let Some(prefix) = self.prefix_to_save() else { return first };
+        let first_unsaved = self.first_unsaved_id().max(self.window_start());
+        if first <= first_unsaved {
+            return first;
+        }
+        // A publisher may keep the lock until the writer, which is the caller, makes room in the queue.
+        let Some(known) = try_lock(&self.ids) else { return first_unsaved };
+        let committed = self.signal.committed();
+        let ids = known.plain_with_prefix(prefix, self.window_start()..committed);
+        drop(known);
+
+        let oldest_unsaved = ids.iter().find(|id| id.sequence >= first_unsaved);
+        let first_to_save = oldest_unsaved.map_or(committed, |id| id.sequence);
+        if first <= first_to_save {
+            self.set_first_unsaved_id(first_to_save);
+        } else if self.save_kept_ids(&ids).is_ok() {
+            self.set_first_unsaved_id(committed);
+        }
+        // Retention goes on after a failed save, because it may be all that can free a full disk. The ids are
+        // still in memory, so the next call tries again.
+        first
+    }
+
+    /// Returns the prefix of the ids to save, or `None` if there is none, or if events never expire.
+    fn prefix_to_save(&self) -> Option<&'static str> {
+        let events_can_expire = self.retention_period().is_some();
+        if events_can_expire { self.options.kept_id_prefix } else { None }
+    }
+
+    /// Returns the oldest event whose id still counts.
+    pub(super) fn window_start(&self) -> Sequence {
+        self.signal.committed() - self.options.id_window
+    }
+
+    fn first_unsaved_id(&self) -> Sequence {
+        // Relaxed: the number guards no other data, and an outdated one only causes another save.
+        self.first_unsaved_id.load(Ordering::Relaxed)
+    }
+
+    fn set_first_unsaved_id(&self, sequence: Sequence) {
+        // Relaxed: as above.
+        self.first_unsaved_id.store(sequence, Ordering::Relaxed);
+    }
+
+    fn read_id_note(&self, number: usize) -> Result<Option<Vec<u8>>, Error> {
+        let Some(note) = self.consumers.get(&id_notes::name(number)) else { return Ok(None) };
+        Ok(note.load_snapshot()?.map(|(_, bytes)| bytes))
+    }
+
+    /// Rewrites the notes that lack some of these ids, or are damaged.
+    fn save_kept_ids(&self, ids: &[PlainId]) -> Result<(), Error> {
+        let id_window = self.options.id_window;
+        for number in 0..NOTES {
+            let own_ids = ids.iter().filter(|id| id_notes::number_of(id.sequence, id_window) == number);
+            let bytes = id_notes::encode(own_ids);
+            // A note may begin with ids that have left the window since.
+            let is_saved =
+                self.read_id_note(number).is_ok_and(|saved| saved.unwrap_or_default().ends_with(&bytes));
+            if !is_saved {
+                let note = self.consumers.get_or_add(&id_notes::name(number))?;
+                note.save_snapshot(self.signal.committed(), &bytes)?;
+                self.notes.announce();
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Message, Options, Retention, Stream};
+
+    fn replica() -> Options {
+        Options::new().keep(Retention::Size(1 << 30)).share_retention().keep_ids("route/")
+    }
+
+    fn publish(stream: &Stream, id: &str) -> Sequence {
+        stream.publisher().publish(Message::new("").id(id)).expect("published").wait().expect("committed")
+    }
+
+    /// Returns the sequences of the ids in a note.
+    fn saved(stream: &Stream, number: usize) -> Vec<Sequence> {
+        let note = stream.core().read_id_note(number).expect("readable").unwrap_or_default();
+        id_notes::decode(&note).iter().map(|id| id.sequence).collect()
+    }
+
+    #[test]
+    fn a_new_leader_knows_the_ids_of_removed_events_and_forgets_those_of_lost_ones() {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let stream = replica().standby().first_sequence(5).open(scratch.path()).expect("opened");
+        let ids = [("route/removed", 4), ("route/lost", 7)];
+        let ids = ids.map(|(id, sequence)| PlainId { sequence, id: id.into() });
+        let note = stream.core().consumers.get_or_add(&id_notes::name(0)).expect("added");
+        note.save_snapshot(8, &id_notes::encode(&ids)).expect("saved");
+        stream.lead();
+        assert_eq!(saved(&stream, 0), [4], "another event will get the sequence 7");
+        assert_eq!(["route/removed", "route/lost"].map(|id| publish(&stream, id)), [4, 5]);
+    }
+
+    #[test]
+    fn retention_waits_for_locked_ids_and_saves_them_once() {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let stream = replica().open(scratch.path()).expect("opened");
+        let core = stream.core();
+        assert_eq!(["own", "route/a", "route/b"].map(|id| publish(&stream, id)), [0, 1, 2]);
+        let locked = lock(&core.ids);
+        assert_eq!(core.save_ids_below(2), 0);
+        drop(locked);
+        assert_eq!(core.save_ids_below(1), 1);
+        assert_eq!(core.notes.saved(), 0, "no routed event expires yet");
+
+        assert_eq!(core.save_ids_below(2), 2);
+        assert_eq!(saved(&stream, 0), [1, 2]);
+        let _locked = lock(&core.ids);
+        assert_eq!(core.save_ids_below(3), 3, "the note has these ids already");
+    }
+
+    #[test]
+    fn a_save_rewrites_only_the_note_with_the_new_ids() {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let stream = replica().id_window(40).open(scratch.path()).expect("opened");
+        let core = stream.core();
+        for sequence in 0..100 {
+            assert_eq!(publish(&stream, &format!("route/{sequence}")), sequence);
+            core.save_ids_below(sequence + 1);
+        }
+        assert_eq!(core.notes.saved(), 100);
+        let all: Vec<_> = (0..NOTES).flat_map(|number| saved(&stream, number)).collect();
+        assert!((60..100).all(|sequence| all.contains(&sequence)), "{all:?}");
+    }
+}
