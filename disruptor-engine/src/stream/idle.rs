@@ -245,6 +245,9 @@ impl StreamCore {
     ) -> Result<Stopped, String> {
         let journal = journal.suspend().map_err(|error| error.to_string())?;
         *lock(&self.tail) = journal.tail();
+        // The journal removes events in the background, and has finished that only now.
+        let has_unsaved_ids = !self.save_removed_ids();
+        self.remove_expired_runs();
         self.timers.save_if_useful();
         self.update_retention();
         self.window.clear();
@@ -261,7 +264,8 @@ impl StreamCore {
         self.timers.retire_thread();
         // This detaches the threads. A thread that has exited keeps its stack until it is joined or detached.
         lock(&self.threads).clear();
-        let idle = Idle { journal, epoch, since: Instant::now(), was_active: true, alarm: None };
+        let idle =
+            Idle { journal, epoch, since: Instant::now(), was_active: true, has_unsaved_ids, alarm: None };
         self.enter_idle(state, idle);
         self.release_index();
         Ok(Stopped::Idle)
@@ -269,7 +273,14 @@ impl StreamCore {
 
     /// Makes a stream that was just opened begin in the idle state, without threads.
     pub(super) fn start_idle(&self, journal: Suspended) {
-        let idle = Idle { journal, epoch: 0, since: Instant::now(), was_active: false, alarm: None };
+        let idle = Idle {
+            journal,
+            epoch: 0,
+            since: Instant::now(),
+            was_active: false,
+            has_unsaved_ids: false,
+            alarm: None,
+        };
         self.enter_idle(self.state(), idle);
     }
 
@@ -356,7 +367,7 @@ impl StreamCore {
         // Replicas remove expired events only once their leader has proposed that.
         let is_proposal_due =
             self.options.shares_retention && self.may_propose(idle.journal.tail().expirable());
-        if is_proposal_due {
+        if is_proposal_due || idle.has_unsaved_ids {
             return Some(min_wait);
         }
         until_due.map(|left| left.max(min_wait))

@@ -5,7 +5,8 @@
 //!
 //! - With shared retention, the leader saves them before it proposes to remove one of their events.
 //! - Otherwise the journal removes events by itself, and the writer saves their ids at retention's next turn.
-//!   A stream also saves them when it opens, because its events may have expired while it was closed.
+//!   A stream that goes idle or closes has no next turn, so it saves them at that moment. It also saves them
+//!   when it opens, because its events may have expired since a crash.
 //!
 //! A save covers all committed events, so the next one is due only once retention reaches newer ones.
 
@@ -53,13 +54,21 @@ impl StreamCore {
         lock(&self.ids).add_earlier(&ids);
     }
 
-    /// Saves the ids of the events that the journal has removed by itself. Only the writer calls this.
-    pub(super) fn save_removed_ids(&self) {
+    /// Saves the ids of the events that the journal has removed by itself. Returns false if some may still be
+    /// unsaved. Only the writer calls this.
+    pub(super) fn save_removed_ids(&self) -> bool {
         if self.options.shares_retention || self.prefix_to_save().is_none() {
-            return;
+            return true;
         }
-        if let Ok(first) = self.tail().first_sequence() {
-            self.save_ids_below(first);
+        let Ok(first) = self.tail().first_sequence() else { return false };
+        self.save_ids_below(first);
+        first <= self.first_unsaved_id()
+    }
+
+    /// Saves the ids of all events, because the journal's own thread can remove events until it has closed.
+    pub(super) fn close_kept_ids(&self) {
+        if !self.options.shares_retention {
+            self.save_ids_below(self.signal.committed());
         }
     }
 
@@ -67,7 +76,7 @@ impl StreamCore {
     /// now. That is `first`, unless a publisher has locked the ids.
     pub(super) fn save_ids_below(&self, first: Sequence) -> Sequence {
         let Some(prefix) = self.prefix_to_save() else { return first };
-        let first_unsaved = self.first_unsaved_id().max(self.window_start());
+        let first_unsaved = self.first_unsaved_id();
         if first <= first_unsaved {
             return first;
         }
@@ -84,8 +93,8 @@ impl StreamCore {
         } else if self.save_kept_ids(&ids).is_ok() {
             self.set_first_unsaved_id(committed);
         }
-        // Retention goes on after a failed save, because it may be all that can free a full disk. The ids are
-        // still in memory, so the next call tries again.
+        // Retention continues after a failed save, because it may be all that can free a full disk. The ids
+        // are still in memory, so the next call tries again.
         first
     }
 
@@ -100,9 +109,10 @@ impl StreamCore {
         self.signal.committed() - self.options.id_window
     }
 
+    /// Returns the first event in the id window whose id may be unsaved.
     fn first_unsaved_id(&self) -> Sequence {
         // Relaxed: the number guards no other data, and an outdated one only causes another save.
-        self.first_unsaved_id.load(Ordering::Relaxed)
+        self.first_unsaved_id.load(Ordering::Relaxed).max(self.window_start())
     }
 
     fn set_first_unsaved_id(&self, sequence: Sequence) {
@@ -136,8 +146,12 @@ impl StreamCore {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
+    use testkit::until;
+
     use super::*;
-    use crate::{Message, Options, Retention, Stream};
+    use crate::{IdlePolicy, Message, Options, Retention, Stream};
 
     fn replica() -> Options {
         Options::new().keep(Retention::Size(1 << 30)).share_retention().keep_ids("route/")
@@ -182,6 +196,24 @@ mod tests {
         assert_eq!(saved(&stream, 0), [1, 2]);
         let _locked = lock(&core.ids);
         assert_eq!(core.save_ids_below(3), 3, "the note has these ids already");
+    }
+
+    #[test]
+    fn an_idle_stream_wakes_until_it_has_saved_the_ids_of_removed_events() {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let moment = Duration::from_millis(1);
+        let options = Options::new().keep(Retention::Age(moment)).keep_ids("route/");
+        let policy = IdlePolicy::new(moment).expect("a thread");
+        let stream = options.idle(policy).open(scratch.path()).expect("opened");
+        let hold = stream.position("hold", 0).expect("a position");
+        publish(&stream, "route/a");
+        let locked = lock(&stream.core().ids);
+        hold.advance(1);
+        hold.store().expect("stored");
+        until("the event to expire", || stream.first_sequence().expect("readable") == 1);
+        until("the stream to go idle", || stream.idle_since().is_some());
+        drop(locked);
+        until("the id to be saved", || saved(&stream, 0) == [0]);
     }
 
     #[test]

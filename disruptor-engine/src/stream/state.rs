@@ -52,5 +52,7 @@ pub(crate) struct Idle {
     pub(super) since: Instant,
     /// False if the stream has been idle since it was opened.
     pub(super) was_active: bool,
+    /// Whether the stream must wake to try again to save the ids of removed events.
+    pub(super) has_unsaved_ids: bool,
     pub(super) alarm: Option<Alarm>,
 }

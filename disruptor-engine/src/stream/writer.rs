@@ -178,6 +178,7 @@ impl Writer {
             let deadline = [retention.due_at, idle_check_at].into_iter().flatten().min();
             let taken = self.write_next(&core, deadline).inspect_err(|_| self.queue.close())?;
             if matches!(taken, Taken::End) {
+                core.close_kept_ids();
                 return Ok(Stopped::Closed);
             }
             if deadline.is_none() {

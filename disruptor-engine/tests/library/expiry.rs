@@ -106,6 +106,23 @@ fn a_running_stream_saves_the_kept_ids_of_the_events_that_it_removes() {
 }
 
 #[test]
+fn a_stream_that_closes_right_after_it_has_removed_events_saves_their_kept_ids() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let options = Options::new().segment_size(16 << 10).max_event(4 << 10);
+    let options = options.keep_ids("route/").keep(Retention::Size(1));
+    // In the second round, every event is a duplicate.
+    for _ in 0..2 {
+        let stream = options.clone().open(scratch.path()).expect("opened");
+        for sequence in 0..40 {
+            let id = format!("route/{sequence}");
+            let published = stream.publisher().publish(Message::new(&[7; 3_000]).id(&id));
+            assert_eq!(published.expect("published").wait().expect("committed"), sequence);
+        }
+        until("events to be removed", || stream.first_sequence().expect("readable") > 0);
+    }
+}
+
+#[test]
 fn kept_ids_outlive_their_events_until_they_leave_the_window() {
     let scratch = tempfile::tempdir().expect("a directory");
     let open = |retention| {

@@ -149,6 +149,22 @@ fn an_idle_stream_frees_its_index_and_merges_its_small_runs() {
 }
 
 #[test]
+fn an_idle_stream_removes_the_index_of_its_expired_events() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let policy = IdlePolicy::new(Duration::ZERO).expect("started");
+    let options = small().idle(policy).keep(Retention::Age(Duration::from_millis(1)));
+    let stream = options.open(scratch.path()).expect("opened");
+    let hold = stream.position("hold", 0).expect("a position");
+    fill(&stream, 0..2_000, 0);
+    stream.update_index().expect("indexed");
+    until("the stream to go idle", || stream.idle_since().is_some());
+    let oldest_run = runs(scratch.path()).remove(0);
+    hold.advance(stream.next_sequence());
+    hold.store().expect("stored");
+    until("the index to be removed", || !oldest_run.exists());
+}
+
+#[test]
 fn only_a_stream_with_keys_builds_an_index_by_itself() {
     let scratch = tempfile::tempdir().expect("a directory");
     let stream = small().open(scratch.path()).expect("opened");
