@@ -152,7 +152,7 @@ impl Options {
 
     /// Saves the ids that begin with this prefix, so that the stream still knows them after retention has
     /// removed their events. They count for as long as they are in the [id window](Self::id_window), unless
-    /// the disk or the [memory budget](Self::memory) is full.
+    /// the disk is nearly full, or the [memory budget](Self::memory) is full.
     ///
     /// This is for publishers that send their last events again after a crash, however late. Unless retention
     /// is [shared](Self::share_retention), ids may be saved up to a minute after their events are removed, so

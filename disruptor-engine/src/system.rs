@@ -3,6 +3,7 @@
 use std::fmt::Display;
 use std::fs;
 use std::io;
+use std::path::Path;
 
 /// The error numbers for too many open files, in the process and on the machine. All Unix systems share them.
 const EMFILE: i32 = 24;
@@ -16,6 +17,35 @@ const ENOMEM: i32 = 12;
 
 /// The error number for a full disk.
 const ENOSPC: i32 = 28;
+
+/// The space on a stream's disk.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct DiskSpace {
+    /// The free space, including the reserve.
+    pub free_bytes: u64,
+    /// The space that events [leave free](crate::Options::leave_free) on a disk of this size.
+    pub reserve_bytes: u64,
+}
+
+impl DiskSpace {
+    /// Measures the disk of a stream with this directory and this `leave_free`. Returns `None` if the OS can't
+    /// tell.
+    #[must_use]
+    pub fn measure(directory: &Path, leave_free: u64) -> Option<Self> {
+        let system = rustix::fs::statvfs(directory).ok().filter(|system| system.f_blocks > 0)?;
+        let bytes = |blocks: u64| blocks.saturating_mul(system.f_frsize);
+        let reserve_bytes = leave_free.min(bytes(system.f_blocks) / 32);
+        Some(Self { free_bytes: bytes(system.f_bavail), reserve_bytes })
+    }
+
+    /// Whether one and a half times the reserve would still be free after writing these bytes.
+    #[must_use]
+    pub fn has_room_for(self, bytes: u64) -> bool {
+        let margin_bytes = self.reserve_bytes + self.reserve_bytes / 2;
+        self.free_bytes >= margin_bytes.saturating_add(bytes)
+    }
+}
 
 /// A resource that the OS limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -14,6 +14,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use disruptor_engine::system::DiskSpace;
 use disruptor_engine::{Options, Sequence};
 
 use super::record::Record;
@@ -31,25 +32,13 @@ pub(super) struct Room {
     released: Sequence,
 }
 
-struct Space {
-    free_bytes: u64,
-    reserve_bytes: u64,
-}
-
-/// Returns the disk's free space, and the reserve: the space that a stream normally leaves free there.
-/// Returns `None` if the OS can't tell.
-fn space(directory: &Path) -> Option<Space> {
-    let system = rustix::fs::statvfs(directory).ok()?;
-    let bytes = |blocks: u64| blocks.saturating_mul(system.f_frsize);
-    Some(Space {
-        free_bytes: bytes(system.f_bavail),
-        reserve_bytes: Options::LEAVE_FREE_BYTES.min(bytes(system.f_blocks) / 32),
-    })
+fn space(directory: &Path) -> Option<DiskSpace> {
+    DiskSpace::measure(directory, Options::LEAVE_FREE_BYTES)
 }
 
 /// Whether the disk's free space is at least one and a half times the reserve, or is unknown.
 fn has_room(directory: &Path) -> bool {
-    space(directory).is_none_or(|it| it.free_bytes >= it.reserve_bytes + it.reserve_bytes / 2)
+    space(directory).is_none_or(|it| it.has_room_for(0))
 }
 
 /// Asks the leader of this term for the sequence of its oldest event. Returns `None` if that fails.

@@ -21,7 +21,7 @@ use crate::stream::batch::Encoded;
 use crate::stream::queue::Queue;
 use crate::stream::retention::RETENTION_NOTE;
 use crate::stream::{State, StreamCore};
-use crate::{CommitError, Error, PublishError, Stream, group};
+use crate::{CommitError, Error, PublishError, Stream, group, id_notes};
 
 /// Writes replicated events to a stream that was opened as a [standby](crate::Options::standby).
 pub struct Replica {
@@ -181,12 +181,18 @@ impl Replica {
         Ok(())
     }
 
-    /// Saves the state of one of the leader's consumers.
+    /// Saves the state of one of the leader's consumers. A nearly full disk gets no
+    /// [kept ids](crate::Options::keep_ids).
     ///
     /// # Errors
     /// Returns an [`Error`] if it can't be stored.
     pub fn save_state(&self, state: &SavedState) -> Result<(), Error> {
         let named = self.core.consumers.get_or_add(&state.consumer)?;
+        if id_notes::is_id_note(&named.name) && !self.core.has_room_for_ids(state.bytes.len()) {
+            // A failure would hold up the leader's next decision on retention, which makes room. This replica
+            // keeps the ids in memory, and gets the note again from the next leader.
+            return Ok(());
+        }
         group::replace(&self.core, &named.name, || named.save_snapshot(state.next, &state.bytes))?;
         if named.name == RETENTION_NOTE {
             // This state is the leader's decision on retention. Retention keeps the events that the stored

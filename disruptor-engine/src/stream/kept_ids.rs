@@ -18,6 +18,11 @@ use super::StreamCore;
 use crate::Error;
 use crate::id_notes::{self, NOTES, PlainId};
 use crate::lock::{lock, try_lock};
+use crate::system::DiskSpace;
+
+/// A save needs room for this many times the length of its ids. The notes add a header to each id, and a
+/// replica's log holds a copy of the notes.
+const ROOM_FACTOR: usize = 4;
 
 impl StreamCore {
     /// Restores the ids of removed events, and saves those of the others unless retention is shared. Call
@@ -31,7 +36,7 @@ impl StreamCore {
         let committed = self.signal.committed();
         let ids = lock(&self.ids).plain_with_prefix(prefix, self.window_start()..committed);
         // The stream must open on a full disk too. The writer then tries again.
-        if self.save_kept_ids(&ids).is_ok() {
+        if self.save_kept_ids(&ids) {
             self.set_first_unsaved_id(committed);
         }
     }
@@ -40,7 +45,7 @@ impl StreamCore {
     pub(super) fn load_kept_ids(&self) {
         let mut ids = Vec::new();
         for number in 0..NOTES {
-            // A damaged note is among the stream's findings, until a save or another replica replaces it.
+            // A damaged note is among the stream's findings, until an operator or a replica replaces it.
             if let Ok(Some(note)) = self.read_id_note(number) {
                 ids.extend(id_notes::decode(&note));
             }
@@ -90,7 +95,7 @@ impl StreamCore {
         let first_to_save = oldest_unsaved.map_or(committed, |id| id.sequence);
         if first <= first_to_save {
             self.set_first_unsaved_id(first_to_save);
-        } else if self.save_kept_ids(&ids).is_ok() {
+        } else if self.save_kept_ids(&ids) {
             self.set_first_unsaved_id(committed);
         }
         // Retention continues after a failed save, because it may be all that can free a full disk. The ids
@@ -125,21 +130,43 @@ impl StreamCore {
         Ok(note.load_snapshot()?.map(|(_, bytes)| bytes))
     }
 
-    /// Rewrites the notes that lack some of these ids, or are damaged.
-    fn save_kept_ids(&self, ids: &[PlainId]) -> Result<(), Error> {
+    /// Whether ids of this size leave the disk's reserve alone, without which replicas can't decide on
+    /// retention.
+    pub(crate) fn has_room_for_ids(&self, bytes: usize) -> bool {
+        let space = DiskSpace::measure(&self.directory, self.options.leave_free);
+        space.is_none_or(|space| space.has_room_for(bytes as u64))
+    }
+
+    /// Rewrites the notes that lack some of these ids. Returns whether all the ids are saved now.
+    fn save_kept_ids(&self, ids: &[PlainId]) -> bool {
         let id_window = self.options.id_window;
+        let needed_bytes = ROOM_FACTOR * ids.iter().map(|id| id.id.len()).sum::<usize>();
+        let mut are_all_saved = true;
         for number in 0..NOTES {
+            // A damaged note may have held further ids. Overwriting it would hide their loss, and replace the
+            // intact copies of other replicas.
+            let Ok(saved) = self.read_id_note(number) else {
+                are_all_saved = false;
+                continue;
+            };
             let own_ids = ids.iter().filter(|id| id_notes::number_of(id.sequence, id_window) == number);
             let bytes = id_notes::encode(own_ids);
             // A note may begin with ids that have left the window since.
-            let is_saved =
-                self.read_id_note(number).is_ok_and(|saved| saved.unwrap_or_default().ends_with(&bytes));
-            if !is_saved {
-                let note = self.consumers.get_or_add(&id_notes::name(number))?;
-                note.save_snapshot(self.signal.committed(), &bytes)?;
-                self.notes.announce();
+            if saved.unwrap_or_default().ends_with(&bytes) {
+                continue;
+            }
+            // Measure again for each note, because other streams may be saving their ids too.
+            if !self.has_room_for_ids(needed_bytes) || self.write_id_note(number, &bytes).is_err() {
+                return false;
             }
         }
+        are_all_saved
+    }
+
+    fn write_id_note(&self, number: usize, bytes: &[u8]) -> Result<(), Error> {
+        let note = self.consumers.get_or_add(&id_notes::name(number))?;
+        note.save_snapshot(self.signal.committed(), bytes)?;
+        self.notes.announce();
         Ok(())
     }
 }
@@ -214,6 +241,20 @@ mod tests {
         until("the stream to go idle", || stream.idle_since().is_some());
         drop(locked);
         until("the id to be saved", || saved(&stream, 0) == [0]);
+    }
+
+    #[test]
+    fn a_save_does_not_hide_a_damaged_note() {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let stream = replica().id_window(14).open(scratch.path()).expect("opened");
+        publish(&stream, "route/a");
+        stream.core().save_ids_below(1);
+        let path = scratch.path().join("consumers").join(id_notes::name(0)).join("snapshot");
+        std::fs::write(path, "these bytes have no checksum").expect("written");
+        publish(&stream, "route/b");
+        assert_eq!(stream.core().save_ids_below(2), 2, "retention continues");
+        assert!(stream.core().read_id_note(0).is_err());
+        assert_eq!(saved(&stream, 1), [1]);
     }
 
     #[test]

@@ -3,9 +3,11 @@
 #[path = "../../../disruptor-journal/tests/common/small_disk.rs"]
 mod small_disk;
 
+use std::path::Path;
 use std::time::Duration;
 
-use disruptor_engine::{GroupOptions, IdlePolicy, Options, PublishError, Retention, Start, Stream};
+use disruptor_engine::replica::{Replica, SavedState};
+use disruptor_engine::{GroupOptions, IdlePolicy, Message, Options, PublishError, Retention, Start, Stream};
 use testkit::until;
 
 use self::small_disk::SmallDisk;
@@ -104,4 +106,46 @@ fn options_that_would_make_the_journal_fail_later_are_caught_first() {
     let refused = stream.publisher().publish(&[7; 16 << 10]).expect_err("it fits into no segment");
     let PublishError::TooLarge { bytes, most } = refused else { panic!("{refused}") };
     assert!(store(&stream, most - (bytes - (16 << 10))));
+}
+
+/// Leaves 1.25 MiB free: the reserve of a disk of this size, and enough to create a stream.
+fn mount_nearly_full(at: &Path) -> Option<SmallDisk> {
+    let disk = SmallDisk::mount(at, (32 << 20) - (1_280 << 10))?;
+    disk.fill();
+    disk.resize(32 << 20);
+    Some(disk)
+}
+
+#[test]
+fn kept_ids_leave_the_reserve_alone_and_are_saved_once_there_is_room() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let Some(disk) = mount_nearly_full(&scratch.path().join("disk")) else { return };
+    let options = Options::new().segment_size(16 << 10).max_event(4 << 10).keep_ids("route/");
+    let stream = options.clone().open(disk.0.join("orders")).expect("opened");
+    stream.publisher().publish(Message::new("").id("route/a")).expect("published").wait().expect("committed");
+    drop(stream);
+
+    let options = options.keep(Retention::Age(Duration::from_millis(1)));
+    let stream = options.open(disk.0.join("orders")).expect("opened");
+    assert_eq!(stream.note("_ids-0").expect("readable"), None);
+    disk.resize(64 << 20);
+    until("the id to be saved", || stream.note("_ids-0").expect("readable").is_some());
+}
+
+#[test]
+fn a_standby_spends_its_reserve_on_other_notes_than_kept_ids() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let Some(disk) = mount_nearly_full(&scratch.path().join("disk")) else { return };
+    let options = Options::new().segment_size(16 << 10).max_event(4 << 10);
+    let stream = options.standby().open(disk.0.join("orders")).expect("opened");
+    let replica = Replica::new(&stream).expect("a standby");
+    let is_stored = |note: &str| {
+        let state = SavedState { consumer: format!("_note-{note}"), next: 0, bytes: vec![0; 12] };
+        replica.save_state(&state).expect("replication continues");
+        stream.note(note).expect("readable").is_some()
+    };
+    assert!(is_stored("other"));
+    assert!(!is_stored("_ids-0"));
+    disk.resize(64 << 20);
+    assert!(is_stored("_ids-0"));
 }

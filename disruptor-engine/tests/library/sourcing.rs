@@ -152,16 +152,16 @@ fn an_idle_stream_frees_its_index_and_merges_its_small_runs() {
 fn an_idle_stream_removes_the_index_of_its_expired_events() {
     let scratch = tempfile::tempdir().expect("a directory");
     let policy = IdlePolicy::new(Duration::ZERO).expect("started");
-    let options = small().idle(policy).keep(Retention::Age(Duration::from_millis(1)));
+    let options = small().idle(policy).keep(Retention::Age(Duration::from_secs(1)));
     let stream = options.open(scratch.path()).expect("opened");
     let hold = stream.position("hold", 0).expect("a position");
     fill(&stream, 0..2_000, 0);
     stream.update_index().expect("indexed");
     until("the stream to go idle", || stream.idle_since().is_some());
-    let oldest_run = runs(scratch.path()).remove(0);
+    assert!(!runs(scratch.path()).is_empty());
     hold.advance(stream.next_sequence());
     hold.store().expect("stored");
-    until("the index to be removed", || !oldest_run.exists());
+    until("the index to be removed", || runs(scratch.path()).is_empty());
 }
 
 #[test]
