@@ -103,6 +103,10 @@ const ACTIONS: &[Kind] = &[
 /// Every scenario may have these.
 const COMMON: Kind = kind(0, Needs::Nothing, &["start {some}", "burst {1|3|20}", "burst {1|3|20}", "settle"]);
 
+/// The route's targets must recognise events that they have removed before a restart. These steps precede all
+/// faults, because a full disk, damage or a deletion may cost a target its ids.
+const RESEND: &str = "wait {10s|20s|30s}\nstop {all|leader} --for {time}\nresend {one}";
+
 struct Draw {
     random: Rng,
     servers: usize,
@@ -234,7 +238,15 @@ impl Draw {
                 lines.push(self.expand("wait {time}"));
             }
         }
+        if self.can_resend() && self.chance(40) {
+            lines.insert(1, self.expand(RESEND));
+        }
         lines.join("\n")
+    }
+
+    fn can_resend(&self) -> bool {
+        // The last release saves no ids.
+        self.has("routes") && !self.has("retention") && !self.has("configured") && !self.has("release")
     }
 
     /// Draws each order of magnitude equally often.

@@ -214,6 +214,10 @@ pub(crate) enum Action {
     StopStages {
         server: Who,
     },
+    /// Remove the route and add it again, so that it resends all events. Its targets must still know their ids
+    Resend {
+        server: Who,
+    },
     /// Have the service take a snapshot
     Snapshot {
         server: Who,

@@ -93,6 +93,28 @@ impl Cluster {
         Ok(())
     }
 
+    pub(super) async fn resend(&'static self, server: &Server) -> Result<(), Skipped> {
+        self.check_changeable(ORDERS)?;
+        if !self.model.borrow().logs[ORDERS].keeps_all() {
+            return Err("events could expire while there is no route");
+        }
+        let mut without_route = self.definition(ORDERS);
+        let stages = without_route["stages"].as_object_mut().ok_or("there is no route")?;
+        stages.remove("spread").ok_or("there is no route")?;
+        // At most one stage is left, which needs no flow.
+        without_route.as_object_mut().expect("it is a definition").remove("flow");
+
+        for definition in [without_route.to_string(), self.definition(ORDERS).to_string()] {
+            let change = async || {
+                let response = self.send_change(server, format!("PUT {API}/{ORDERS}"), &definition).await;
+                check!(response.is_ok(), Unavailable, "{server} responds to a change with {response}")
+            };
+            self.require(change).await.map_err(|_| "the cluster needed a repair")?;
+            sleep(SPREAD_TIME).await;
+        }
+        Ok(())
+    }
+
     pub(super) async fn stop_stages(&self, server: &Server) {
         self.update_unsettled(|it| it.stopped_stages = true);
         self.send_change(server, format!("POST {API}/{ORDERS}/stop"), "").await;

@@ -47,6 +47,7 @@ impl Cluster {
             | Action::CopyAll
             | Action::Revert { .. }
             | Action::Reconfigure { .. }
+            | Action::Resend { .. }
             | Action::Skip { .. }
             | Action::UpgradeService { .. }
             | Action::Diverge { .. }
@@ -112,6 +113,7 @@ impl Cluster {
             Action::Create { server } => self.create(self.one(&server)?).await?,
             Action::Group { server, idle } => self.replace_group(self.one(&server)?, idle).await?,
             Action::StopStages { server } => self.stop_stages(self.one(&server)?).await,
+            Action::Resend { server } => self.resend(self.one(&server)?).await?,
             Action::Snapshot { server } => {
                 let service = self.service.as_ref().ok_or("there is no service")?;
                 self.routine_command(self.one(&server)?, &format!("service snapshot {}", service.name)).await;
