@@ -221,7 +221,7 @@ impl Server {
         if let Some(process) = self.process() {
             self.is_ending.set(true);
             process.set_paused(false);
-            process.signal(Signal::SIGTERM);
+            process.terminate();
         }
     }
 

@@ -211,7 +211,6 @@ impl Process {
 
     /// Whether the main thread has a pending signal that would end a wait.
     pub(super) fn is_interrupted(&self) -> bool {
-        let bit = |signal: Signal| 1 << (signal as i32 - 1);
         let ignored_by_default = bit(Signal::SIGCHLD) | bit(Signal::SIGURG) | bit(Signal::SIGWINCH);
         let ignored = self.signal_mask("SigIgn") | (ignored_by_default & !self.signal_mask("SigCgt"));
         self.pending_signals() & !self.signal_mask("SigBlk") & !ignored != 0
@@ -228,11 +227,26 @@ impl Process {
         u64::from_str_radix(mask.expect("Linux shows it"), 16).expect("it is hexadecimal")
     }
 
+    /// Sends SIGTERM. Without a handler, Linux ends all threads at once, as for SIGKILL. A traced process would
+    /// instead end only when its main thread runs again, which may wait for a hung disk.
+    pub(crate) fn terminate(&self) {
+        let has_sigterm = |field| self.signal_mask(field) & bit(Signal::SIGTERM) != 0;
+        if self.exit().is_none() && ["SigCgt", "SigIgn", "SigBlk"].into_iter().any(has_sigterm) {
+            self.signal(Signal::SIGTERM);
+        } else {
+            self.end_by(Signal::SIGTERM);
+        }
+    }
+
     pub(crate) fn kill(&self) {
+        self.end_by(Signal::SIGKILL);
+    }
+
+    fn end_by(&self, signal: Signal) {
         if self.exit().is_none() {
             kill(self.id, Signal::SIGKILL).expect("it exists");
             self.reap();
-            self.end(Exit::Signal(Signal::SIGKILL));
+            self.end(Exit::Signal(signal));
         }
     }
 
@@ -292,4 +306,9 @@ fn new_descriptor(call: i64, first: i32, second: i32) -> Result<OwnedFd, Errno> 
     assert!(call == libc::SYS_pidfd_open || call == libc::SYS_pidfd_getfd);
     // SAFETY: both calls take only numbers, and return a descriptor that nothing else owns.
     unsafe { Errno::result(libc::syscall(call, first, second, 0)).map(|fd| OwnedFd::from_raw_fd(fd as i32)) }
+}
+
+/// Returns a signal's bit in a set of signals.
+fn bit(signal: Signal) -> u64 {
+    1 << (signal as i32 - 1)
 }
