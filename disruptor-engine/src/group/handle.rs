@@ -109,6 +109,12 @@ struct Declined {
     has_stopped: bool,
 }
 
+impl Declined {
+    fn has_events(&self) -> bool {
+        !self.returned.is_empty() || !self.failed.is_empty()
+    }
+}
+
 /// A pull between its rounds.
 struct Pull {
     max: usize,
@@ -116,6 +122,8 @@ struct Pull {
     lease: Option<u64>,
     /// The events that the worker gets.
     taken: Vec<Offer>,
+    /// The first version of the group's state that had a lease on an event which the pull then declined.
+    declined_version: Option<u64>,
 }
 
 impl Pull {
@@ -124,9 +132,8 @@ impl Pull {
         if declined.has_stopped || self.taken.len() >= self.max {
             return false;
         }
-        let has_events_to_replace = !declined.returned.is_empty() || !declined.failed.is_empty();
         // A round reads only a limited number of events, so the next one may find some for an empty pull.
-        self.taken.is_empty() || has_events_to_replace
+        self.taken.is_empty() || declined.has_events()
     }
 }
 
@@ -198,17 +205,20 @@ impl Group {
         max: usize,
         choose: &mut dyn FnMut(&Event<'_>, u32) -> PullChoice,
     ) -> Result<Pulled, GroupError> {
-        let mut pulled = self.lease_chosen(max, choose)?;
+        let pull = self.lease_chosen(max, choose)?;
+        // The first round has set the lease, or its error was returned above.
+        let mut pulled = Pulled { lease: pull.lease.unwrap_or(0), offers: pull.taken };
         // The delivery must still be known after a crash. A range lease names its events, so the worker's
-        // lease is proof enough, and the state needn't be saved.
-        if let Some(range_lease) = self.0.lease_range(pulled.lease, &pulled.offers) {
-            pulled.lease = range_lease;
+        // lease is proof enough. With any other lease, only the state shows what was delivered.
+        let range_lease = self.0.lease_range(pulled.lease, &pulled.offers);
+        pulled.lease = range_lease.unwrap_or(pulled.lease);
+        let must_save_delivery = range_lease.is_none() && !pulled.is_empty();
+        // Another thread may have saved the state while `choose` ran. After a restart, the declined events
+        // would then block their keys until `ack_wait` is over, and lose an attempt.
+        let must_correct_save = pull.declined_version.is_some_and(|version| self.0.may_have_saved(version));
+        if !must_save_delivery && !must_correct_save {
             return Ok(pulled);
         }
-        if pulled.is_empty() {
-            return Ok(pulled);
-        }
-        // With any other lease, only the state shows what was delivered and who has a key. So save it first.
         if let Err(error) = self.0.commit() {
             self.undo(&pulled);
             return Err(error);
@@ -221,9 +231,9 @@ impl Group {
         &self,
         max: usize,
         choose: &mut dyn FnMut(&Event<'_>, u32) -> PullChoice,
-    ) -> Result<Pulled, GroupError> {
+    ) -> Result<Pull, GroupError> {
         let began = Instant::now();
-        let mut pull = Pull { max, lease: None, taken: Vec::new() };
+        let mut pull = Pull { max, lease: None, taken: Vec::new(), declined_version: None };
         loop {
             let declined = match self.run_round(&mut pull, choose) {
                 Ok(declined) => declined,
@@ -237,8 +247,7 @@ impl Group {
                 break;
             }
         }
-        // The first round has set the lease, or its error was returned above.
-        Ok(Pulled { lease: pull.lease.unwrap_or(0), offers: pull.taken })
+        Ok(pull)
     }
 
     /// Leases more events, and adds those that `choose` takes to the pull. Returns the others, after it has
@@ -249,12 +258,18 @@ impl Group {
         choose: &mut dyn FnMut(&Event<'_>, u32) -> PullChoice,
     ) -> Result<Declined, GroupError> {
         let mut offers = Vec::new();
+        let mut leased_version = 0;
         let offered = self.0.change(|state| {
             let lease = *pull.lease.get_or_insert_with(|| state.new_lease());
-            state.offer(lease, pull.max - pull.taken.len(), &mut offers)
+            let offered = state.offer(lease, pull.max - pull.taken.len(), &mut offers);
+            leased_version = state.version;
+            offered
         });
         // Events may have been leased before an error, so they are dealt with before the error is returned.
         let declined = choose_among(offers, choose, &mut pull.taken);
+        if declined.has_events() {
+            pull.declined_version.get_or_insert(leased_version);
+        }
         // A pull without a lease has no events to take back, so the 0 is never used.
         self.0.take_back(pull.lease.unwrap_or(0), &declined.returned);
         let dead_lettered = self.0.fail(pull.lease, &declined.failed);
@@ -263,6 +278,9 @@ impl Group {
     }
 
     /// Makes events available again that were pulled but never reached a worker. This costs no attempt.
+    ///
+    /// It doesn't wait for a save. If the stream closes before the group's next save, the lease may stay
+    /// until its time is up, as if the worker had crashed.
     pub fn undo(&self, pulled: &Pulled) {
         let returned: Vec<_> = pulled
             .offers

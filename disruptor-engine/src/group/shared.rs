@@ -406,6 +406,11 @@ impl Shared {
         Some(range_lease)
     }
 
+    /// Whether a save of this version of the state, or of a later one, has begun.
+    pub(super) fn may_have_saved(&self, version: u64) -> bool {
+        lock(&self.state).encoded_version >= version
+    }
+
     /// Waits until all earlier changes are on disk and replicated.
     pub(super) fn commit(&self) -> Result<(), GroupError> {
         self.save()?;

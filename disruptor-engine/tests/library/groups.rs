@@ -9,7 +9,8 @@ use std::time::Duration;
 use disruptor_engine::backup;
 use disruptor_engine::replica::{Batch, Mirror, Replica, Source, cut};
 use disruptor_engine::{
-    Group, GroupError, GroupOptions, Message, Options, PullChoice, Pulled, Retention, Sequence, Start, Stream,
+    Event, Group, GroupError, GroupOptions, Message, Options, PullChoice, Pulled, Retention, Sequence, Start,
+    Stream,
 };
 use disruptor_journal::tools::Truncation;
 use testkit::{LONG, until, within};
@@ -208,6 +209,24 @@ fn a_group_gets_only_what_its_upstream_consumer_and_its_filter_pass() {
     drop(check);
     stream.remove_consumer("check").expect("removed");
     assert!(matches!(group.pull(1), Err(GroupError::NoUpstream { .. })) && group.info().problem.is_some());
+}
+
+#[test]
+fn a_save_during_a_pull_leaves_no_lease_on_the_events_that_the_pull_declines() {
+    // The pull ends either empty or with a range lease, so it has no other reason to save the state.
+    for taken in [0, 1] {
+        for refusal in [PullChoice::Skip, PullChoice::Stop, PullChoice::Fail("no".to_owned())] {
+            let scratch = tempfile::tempdir().expect("a directory");
+            let (stream, group) = open(scratch.path(), "---", &patient());
+            let mut choose = |event: &Event<'_>, _| {
+                stream.maintain_groups();
+                if event.sequence < taken { PullChoice::Take } else { refusal.clone() }
+            };
+            group.pull_with(3, &mut choose).expect("pulled");
+            let (_stream, group) = reopen(scratch.path(), (stream, group));
+            assert_eq!(group.info().pending, taken.unsigned_abs(), "after {refusal:?}");
+        }
+    }
 }
 
 #[test]

@@ -64,6 +64,8 @@ pub(super) struct GroupState {
     change_bytes_left: usize,
     /// Increases with every change that must be saved.
     pub(super) version: u64,
+    /// The version that was last encoded for a save, which may still be in progress.
+    pub(super) encoded_version: u64,
     /// The time at which the dispatcher's clock showed 0.
     origin: Instant,
     last_lease: u64,
@@ -95,6 +97,7 @@ impl GroupState {
             base_hash: 0,
             change_bytes_left: 0,
             version: 0,
+            encoded_version: 0,
             origin: Instant::now(),
             last_lease: 0,
             hasher: RandomState::new(),

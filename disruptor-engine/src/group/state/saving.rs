@@ -14,6 +14,7 @@ impl GroupState {
     /// Encodes the state for a save: only its changes if possible, and otherwise all of it. If the result
     /// isn't written, the caller must clear [`Dispatcher::changes`](super::Dispatcher::changes).
     pub(in crate::group) fn encode(&mut self) -> Save {
+        self.encoded_version = self.version;
         let now = self.now();
         let time = SystemTime::now();
         let head = self.head();
