@@ -126,7 +126,8 @@ impl Replication {
     }
 
     /// Makes the replica check and repair the files that it keeps beside the stream. A
-    /// [`Scrub`](disruptor_engine::Scrub) checks the stream itself. The call returns immediately.
+    /// [`Scrub`](disruptor_engine::Scrub) checks the stream itself. The call returns immediately, and
+    /// [`Details::scrubbed_at`] shows its success.
     pub fn scrub(&self) {
         // Skip the scrub if other commands are waiting. A replica that is so busy gets another call later.
         if self.commands.capacity() == self.commands.max_capacity() {

@@ -111,6 +111,9 @@ pub struct Details {
     pub repairs: u64,
     /// What it has repaired last.
     pub last_repair: Option<String>,
+    /// On Raft, when the last [check](super::Replication::scrub) began that left all files beside the stream
+    /// intact.
+    pub scrubbed_at: Option<std::time::Instant>,
     pub(crate) is_resolving: bool,
 }
 

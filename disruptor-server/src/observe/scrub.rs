@@ -30,6 +30,10 @@ const MIN_STEP_BYTES: u64 = 16 << 10;
 const REOPEN_TIMEOUT: Duration = Duration::from_secs(10);
 const REOPEN_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
+/// How long the end of a pass waits for a replica to check its own files.
+const REPLICA_TIMEOUT: Duration = Duration::from_secs(2);
+const REPLICA_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
 /// What is known about the files of a pipeline, or of the cluster's list.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Record {
@@ -237,7 +241,7 @@ impl Pass {
 enum OtherFiles {
     Intact,
     Damaged(String),
-    /// A change was under way, or the pipeline wasn't open.
+    /// A change was under way, the pipeline wasn't open, or its replica hasn't found its own files intact.
     Unchecked,
 }
 
@@ -332,9 +336,13 @@ impl Observer {
 
     /// Reads all files of a pipeline, or of the cluster's list, and updates its record.
     fn pass(&self, name: &str, stopped: &Receiver<()>) -> Result<(), Stopped> {
+        let pass = Pass::begin();
         let Some(mut scrub) = self.begin_pass(name) else { return Ok(()) };
-        let Some(pass) = self.read_whole_stream(name, &mut scrub, stopped)? else { return Ok(()) };
-        let other_files = self.check_other_files(name);
+        let Some(pass) = self.read_whole_stream(name, pass, &mut scrub, stopped)? else { return Ok(()) };
+        let mut other_files = self.check_other_files(name);
+        if matches!(other_files, OtherFiles::Intact) && !self.wait_for_replica(name, pass.began, stopped)? {
+            other_files = OtherFiles::Unchecked;
+        }
         self.scrubs.update(name, |record| record.add_pass(pass, other_files));
         Ok(())
     }
@@ -344,10 +352,10 @@ impl Observer {
     fn read_whole_stream(
         &self,
         name: &str,
+        mut pass: Pass,
         scrub: &mut Scrub,
         stopped: &Receiver<()>,
     ) -> Result<Option<Pass>, Stopped> {
-        let mut pass = Pass::begin();
         let mut comparison = self.cluster.as_deref().map(|cluster| Comparison::new(cluster, name));
         loop {
             // Only replicas of the same leader must agree, so note the leader's epoch before reading.
@@ -445,6 +453,25 @@ impl Observer {
         Ok(false)
     }
 
+    /// Waits until a Raft replica has found its own files intact, in a check that began at `since` or later.
+    /// Returns false if that takes too long, and true if the pipeline has no such replica.
+    fn wait_for_replica(&self, name: &str, since: Instant, stopped: &Receiver<()>) -> Result<bool, Stopped> {
+        let Some(cluster) = self.cluster.as_deref().filter(|it| it.is_raft()) else { return Ok(true) };
+        if is_replica_scrubbed(cluster, name, since) {
+            return Ok(true);
+        }
+        // A busy or restarted replica drops the request, so repeat it. The stream needs no second reading.
+        drop(self.begin_pass(name));
+        let deadline = Instant::now() + REPLICA_TIMEOUT;
+        while Instant::now() < deadline {
+            pause(stopped, REPLICA_POLL_INTERVAL)?;
+            if is_replica_scrubbed(cluster, name, since) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     /// Checks the files of a pipeline that aren't part of its stream.
     fn check_other_files(&self, name: &str) -> OtherFiles {
         // The cluster's list has no such files.
@@ -464,6 +491,12 @@ impl Observer {
             Err(error) => OtherFiles::Damaged(error.to_string()),
         }
     }
+}
+
+/// Whether a pipeline's Raft replica, if it has one, has found its own files intact at `since` or later.
+fn is_replica_scrubbed(cluster: &Cluster, name: &str, since: Instant) -> bool {
+    let replica = if name == CLUSTER { cluster.list_details() } else { cluster.details(name) };
+    replica.is_none_or(|details| details.scrubbed_at >= Some(since))
 }
 
 fn subject(name: &str) -> String {

@@ -20,6 +20,7 @@ use super::log::Log;
 use super::machine::{Machine, Shared, State};
 use super::salvage::SalvagedEnd;
 use super::site::{Site, Storage, log_name};
+use super::wal;
 use crate::raft::formats::checkpoint::Checkpoint;
 use crate::raft::formats::message::Past;
 use crate::raft::formats::types::{
@@ -89,6 +90,23 @@ fn has_entries(directory: &Path) -> io::Result<bool> {
     }
 }
 
+/// Whether a log that is in use has damage which its next opening would find.
+fn is_log_damaged(log: &Log, directory: &Path) -> io::Result<bool> {
+    // A log that has failed is closed, and must be opened again just like a damaged one.
+    let Some(end) = log.wal().end() else { return Ok(true) };
+    // The first reading holds no lock, so that an intact log delays no write.
+    if wal::is_intact(directory, end)? {
+        return Ok(false);
+    }
+    // The log's own retention may have got in the way, so read the files again while they are at rest.
+    let mut files = log.wal();
+    if files.suspend().is_err() {
+        return Ok(true);
+    }
+    let end = files.end().ok_or_else(wal::closed)?;
+    Ok(!wal::is_intact(directory, end)?)
+}
+
 impl Site {
     /// Rewrites a damaged `replica.json` with the stream's id, which is all that a replica on Raft needs of
     /// that file.
@@ -106,11 +124,12 @@ impl Site {
     }
 
     /// Rewrites an open replica's checkpoint and `replica.json` if they are damaged or missing. Returns
-    /// whether the log is damaged, which only opening the replica again can repair.
+    /// whether the log is damaged, which only opening the replica again can repair. Fails if the files
+    /// couldn't be checked.
     pub(crate) fn scrub(&self, machine: &Shared, report: &mut dyn FnMut(String)) -> io::Result<bool> {
         let stored = lock(&machine.stored);
         // A closed replica has no checkpoint in memory.
-        let Some(checkpoint) = &*stored else { return Ok(false) };
+        let checkpoint = stored.as_ref().ok_or_else(wal::closed)?;
         if self.checkpoint().is_err() {
             self.write_checkpoint(checkpoint)?;
             report(format!("{} was damaged, and is rewritten", machine.checkpoint_path.display()));
@@ -120,7 +139,10 @@ impl Site {
             NatsCheckpoint::create(&self.directory, self.key.id).map_err(io::Error::other)?;
             report(format!("`replica.json` was missing from {}, and is rewritten", self.directory.display()));
         }
-        Ok(machine.log.wal().is_damaged(&self.raft().join(log_name(checkpoint.replica))))
+        let log_directory = self.raft().join(log_name(checkpoint.replica));
+        // The next checkpoint must not wait while the log is read.
+        drop(stored);
+        is_log_damaged(&machine.log, &log_directory)
     }
 
     /// Carries out `repair`, and opens the replica's files. A directory that belongs to another pipeline with

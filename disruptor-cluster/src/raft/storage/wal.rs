@@ -138,6 +138,16 @@ fn remove_cut_files(directory: &Path) {
     }
 }
 
+/// Whether a log could be opened again, and reaches at least `end`. Fails if anything but damage keeps it
+/// from being read. An open log may remove a file meanwhile, so only `true` can be trusted for it.
+pub(crate) fn is_intact(directory: &Path, end: Sequence) -> io::Result<bool> {
+    match Reader::open_checked(directory, Check::Tail) {
+        Ok(reader) => Ok(reader.next_sequence() >= end),
+        Err(error) if error.damaged_file().is_some() || is_loss(&error) => Ok(false),
+        Err(error) => Err(io::Error::other(error)),
+    }
+}
+
 /// Returns the intact records of a log that may be damaged. Fails if anything but damage keeps them from
 /// being read.
 pub(crate) fn salvage(directory: &Path) -> io::Result<Vec<Record>> {
@@ -355,12 +365,12 @@ impl Wal {
         Ok(())
     }
 
-    /// Whether damage would keep this suspended log from opening again. An open log isn't checked, because a
-    /// busy log soon replaces its files anyway.
-    pub(crate) fn is_damaged(&self, directory: &Path) -> bool {
-        let check = || Reader::open_checked(directory, Check::Tail);
-        matches!(self.files, Some(Files::Suspended(_)))
-            && check().is_err_and(|it| it.damaged_file().is_some())
+    /// Returns the sequence after the last written chunk, or `None` if the log is closed.
+    pub(crate) fn end(&self) -> Option<Sequence> {
+        match self.files.as_ref()? {
+            Files::Open(journal, _) => Some(journal.next_sequence()),
+            Files::Suspended(journal) => Some(journal.next_sequence()),
+        }
     }
 
     pub(crate) fn close(&mut self) {

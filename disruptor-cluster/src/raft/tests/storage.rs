@@ -22,7 +22,7 @@ use crate::raft::storage::log::Log;
 use crate::raft::storage::machine::Machine;
 use crate::raft::storage::site::{Site, log_name};
 use crate::raft::storage::store::{Repair, Store};
-use crate::raft::storage::wal::{Record, Wal};
+use crate::raft::storage::wal::{Record, Wal, is_intact};
 use crate::replication::{move_aside, moved_aside};
 
 struct Builder(Arc<Node>);
@@ -256,4 +256,35 @@ async fn a_file_that_cannot_be_examined_does_not_count_as_missing() {
     assert!(site.diagnose(&damage).expect("diagnosed").gap.is_err(), "nothing is left");
     obstruct(&journal);
     assert!(site.diagnose(&damage).is_err(), "the journal may have events");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_scrub_finds_damage_in_a_log_that_is_being_written() {
+    let harms: [fn(&Path) -> std::io::Result<()>; 4] = [
+        |segment| fs::remove_file(segment),
+        |segment| fs::remove_dir_all(segment.parent().expect("the log")),
+        |segment| fs::write(segment, &fs::read(segment)?[..4096]),
+        |segment| fs::write(segment, vec![0; fs::read(segment)?.len()]),
+    ];
+    let directory = tempfile::tempdir().expect("created");
+    let machine = Arc::<Network>::default().boot("a", 0);
+    let (node, _list) =
+        Node::start(settings("a", &["b"], directory.path()), machine, Handle::current()).expect("started");
+    for (number, harm) in harms.into_iter().enumerate() {
+        let path = directory.path().join(number.to_string());
+        let site = Site::new(Arc::clone(&node.storage), Key::new("stream", 1), path, options());
+        let store = site.open(Repair::Nothing, &mut drop).expect("opened");
+        let has_events = true;
+        let end = store.machine.log.wal().write(&[Record::Truncate(None)], has_events).expect("written");
+        let log = site.raft().join(log_name(store.replica));
+        assert!(is_intact(&log, end).expect("read"), "an intact log needn't be suspended");
+        assert!(!site.scrub(&store.machine, &mut drop).expect("checked"));
+
+        harm(&log.join("00000000000000000001.segment")).expect("damaged");
+        assert!(site.scrub(&store.machine, &mut drop).expect("checked"), "harm {number}");
+
+        let machine = store.machine.clone();
+        store.close(|| ());
+        assert!(site.scrub(&machine, &mut drop).is_err(), "a closed replica doesn't count as checked");
+    }
 }

@@ -212,10 +212,14 @@ impl Group {
                 details.send_modify(|details| details.add_repair(&repair));
                 lock(&host).log(&repair);
             };
-            // The next pass tries again after a failure.
-            let is_log_damaged = site.scrub(&replica.machine, &mut report).unwrap_or(false);
-            if is_log_damaged {
-                replica.order(Order::Reopen(Repair::Nothing));
+            let began = std::time::Instant::now();
+            let is_log_damaged = site.scrub(&replica.machine, &mut report);
+            match is_log_damaged {
+                Ok(true) => replica.order(Order::Reopen(Repair::Nothing)),
+                // An earlier check may end after a later one.
+                Ok(false) => details.send_modify(|it| it.scrubbed_at = it.scrubbed_at.max(Some(began))),
+                // `scrubbed_at` stays behind, so the application knows that it must ask again.
+                Err(error) => tracing::warn!(group = site.key.name, %error, "the replica's scrub has failed"),
             }
         }));
     }
