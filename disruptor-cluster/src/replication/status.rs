@@ -114,6 +114,8 @@ pub struct Details {
     /// On Raft, when the last [check](super::Replication::scrub) began that left all files beside the stream
     /// intact.
     pub scrubbed_at: Option<std::time::Instant>,
+    /// Why a later check couldn't read or repair those files.
+    pub scrub_failure: Option<String>,
     pub(crate) is_resolving: bool,
 }
 

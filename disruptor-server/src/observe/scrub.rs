@@ -67,6 +67,10 @@ impl Record {
         if error.damage().is_some() || matches!(error, Error::Fenced) {
             return;
         }
+        self.count_failure(&error.to_string());
+    }
+
+    fn count_failure(&mut self, error: &str) {
         self.failures += 1;
         if self.failures >= MAX_FAILED_PASSES {
             self.other_damage = Some(format!("the scrub cannot read its files: {error}"));
@@ -124,9 +128,12 @@ impl Record {
 
     /// Records the result of a pass that has read the whole stream.
     fn add_pass(&mut self, pass: Pass, other_files: OtherFiles) {
-        self.failures = 0;
+        if !matches!(other_files, OtherFiles::Unreadable(_)) {
+            self.failures = 0;
+        }
         self.add_comparison(pass.difference, pass.uncompared_events);
-        let needs_early_pass = self.difference.is_some() || matches!(other_files, OtherFiles::Unchecked);
+        let is_incomplete = matches!(other_files, OtherFiles::Unchecked | OtherFiles::Unreadable(_));
+        let needs_early_pass = self.difference.is_some() || is_incomplete;
         self.rests_since = if needs_early_pass { None } else { Some(pass.began) };
         match other_files {
             OtherFiles::Intact => {
@@ -134,6 +141,7 @@ impl Record {
                 self.other_damage = None;
             }
             OtherFiles::Damaged(damage) => self.other_damage = Some(damage),
+            OtherFiles::Unreadable(error) => self.count_failure(&error),
             // Earlier damage stays reported.
             OtherFiles::Unchecked => {}
         }
@@ -241,7 +249,9 @@ impl Pass {
 enum OtherFiles {
     Intact,
     Damaged(String),
-    /// A change was under way, the pipeline wasn't open, or its replica hasn't found its own files intact.
+    /// The replica's check of its own files has failed with this error.
+    Unreadable(String),
+    /// A change was under way, the pipeline wasn't open, or its replica hasn't finished its own check.
     Unchecked,
 }
 
@@ -340,8 +350,8 @@ impl Observer {
         let Some(mut scrub) = self.begin_pass(name) else { return Ok(()) };
         let Some(pass) = self.read_whole_stream(name, pass, &mut scrub, stopped)? else { return Ok(()) };
         let mut other_files = self.check_other_files(name);
-        if matches!(other_files, OtherFiles::Intact) && !self.wait_for_replica(name, pass.began, stopped)? {
-            other_files = OtherFiles::Unchecked;
+        if matches!(other_files, OtherFiles::Intact) {
+            other_files = self.wait_for_replica(name, pass.began, stopped)?;
         }
         self.scrubs.update(name, |record| record.add_pass(pass, other_files));
         Ok(())
@@ -453,23 +463,38 @@ impl Observer {
         Ok(false)
     }
 
-    /// Waits until a Raft replica has found its own files intact, in a check that began at `since` or later.
-    /// Returns false if that takes too long, and true if the pipeline has no such replica.
-    fn wait_for_replica(&self, name: &str, since: Instant, stopped: &Receiver<()>) -> Result<bool, Stopped> {
-        let Some(cluster) = self.cluster.as_deref().filter(|it| it.is_raft()) else { return Ok(true) };
-        if is_replica_scrubbed(cluster, name, since) {
-            return Ok(true);
+    /// Waits until the pipeline's Raft replica, if it has one, has found its own files intact in a check that
+    /// began at `since` or later. Gives up after [`REPLICA_TIMEOUT`].
+    fn wait_for_replica(
+        &self,
+        name: &str,
+        since: Instant,
+        stopped: &Receiver<()>,
+    ) -> Result<OtherFiles, Stopped> {
+        let mut files = self.files_of_replica(name, since);
+        if !matches!(files, OtherFiles::Intact) {
+            // A busy or restarted replica drops the request, so repeat it. The stream needs no second reading.
+            drop(self.begin_pass(name));
         }
-        // A busy or restarted replica drops the request, so repeat it. The stream needs no second reading.
-        drop(self.begin_pass(name));
         let deadline = Instant::now() + REPLICA_TIMEOUT;
-        while Instant::now() < deadline {
+        while !matches!(files, OtherFiles::Intact) && Instant::now() < deadline {
             pause(stopped, REPLICA_POLL_INTERVAL)?;
-            if is_replica_scrubbed(cluster, name, since) {
-                return Ok(true);
-            }
+            files = self.files_of_replica(name, since);
         }
-        Ok(false)
+        Ok(files)
+    }
+
+    /// Returns what the pipeline's Raft replica has found out about its own files at `since` or later.
+    fn files_of_replica(&self, name: &str, since: Instant) -> OtherFiles {
+        let Some(cluster) = self.cluster.as_deref().filter(|it| it.is_raft()) else {
+            return OtherFiles::Intact;
+        };
+        let replica = if name == CLUSTER { cluster.list_details() } else { cluster.details(name) };
+        let Some(replica) = replica else { return OtherFiles::Intact };
+        if replica.scrubbed_at >= Some(since) {
+            return OtherFiles::Intact;
+        }
+        replica.scrub_failure.map_or(OtherFiles::Unchecked, OtherFiles::Unreadable)
     }
 
     /// Checks the files of a pipeline that aren't part of its stream.
@@ -491,12 +516,6 @@ impl Observer {
             Err(error) => OtherFiles::Damaged(error.to_string()),
         }
     }
-}
-
-/// Whether a pipeline's Raft replica, if it has one, has found its own files intact at `since` or later.
-fn is_replica_scrubbed(cluster: &Cluster, name: &str, since: Instant) -> bool {
-    let replica = if name == CLUSTER { cluster.list_details() } else { cluster.details(name) };
-    replica.is_none_or(|details| details.scrubbed_at >= Some(since))
 }
 
 fn subject(name: &str) -> String {
@@ -538,6 +557,17 @@ mod tests {
         let record = pass();
         assert_eq!(record.other_damage, None);
         assert!(record.checked_at.is_some() && record.rests_since.is_some(), "{record:?}");
+    }
+
+    #[test]
+    fn a_replica_that_keeps_failing_to_check_its_files_is_reported() {
+        let mut record = Record::default();
+        for _ in 0..MAX_FAILED_PASSES {
+            assert_eq!(record.other_damage, None);
+            record.add_pass(Pass::begin(), OtherFiles::Unreadable("too many links".to_owned()));
+        }
+        assert_eq!(record.checked_at, None);
+        assert!(record.other_damage.is_some_and(|text| text.contains("too many links")));
     }
 
     #[test]

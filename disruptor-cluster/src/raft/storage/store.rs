@@ -90,21 +90,34 @@ fn has_entries(directory: &Path) -> io::Result<bool> {
     }
 }
 
-/// Whether a log that is in use has damage which its next opening would find.
-fn is_log_damaged(log: &Log, directory: &Path) -> io::Result<bool> {
+/// Checks a log that is in use and keeps its records since `from`, and reports any damage. Returns whether
+/// the replica must be opened again.
+fn scrub_log(
+    log: &Log,
+    directory: &Path,
+    from: Sequence,
+    report: &mut dyn FnMut(String),
+) -> io::Result<bool> {
     // A log that has failed is closed, and must be opened again just like a damaged one.
     let Some(end) = log.wal().end() else { return Ok(true) };
     // The first reading holds no lock, so that an intact log delays no write.
-    if wal::is_intact(directory, end)? {
-        return Ok(false);
-    }
+    let Some(suspected) = wal::find_damage(directory, end)? else { return Ok(false) };
+
     // The log's own retention may have got in the way, so read the files again while they are at rest.
     let mut files = log.wal();
-    if files.suspend().is_err() {
-        return Ok(true);
+    let Some(end) = files.end() else { return Ok(true) };
+    let removed = files.suspend().and_then(|()| files.remove_damaged_spare(from));
+    let damage = if removed.is_ok() { wal::find_damage(directory, end)? } else { Some(suspected) };
+    // `report` waits for the application, which may be waiting for a write.
+    drop(files);
+
+    if let Ok(Some(spare)) = removed {
+        report(format!("{} was damaged, and is removed because it had no records", spare.display()));
     }
-    let end = files.end().ok_or_else(wal::closed)?;
-    Ok(!wal::is_intact(directory, end)?)
+    if let Some(damage) = &damage {
+        report(format!("this replica is opened again to repair its Raft log: {damage}"));
+    }
+    Ok(damage.is_some())
 }
 
 impl Site {
@@ -140,9 +153,10 @@ impl Site {
             report(format!("`replica.json` was missing from {}, and is rewritten", self.directory.display()));
         }
         let log_directory = self.raft().join(log_name(checkpoint.replica));
+        let (first_needed_record, _) = checkpoint.log;
         // The next checkpoint must not wait while the log is read.
         drop(stored);
-        is_log_damaged(&machine.log, &log_directory)
+        scrub_log(&machine.log, &log_directory, first_needed_record, report)
     }
 
     /// Carries out `repair`, and opens the replica's files. A directory that belongs to another pipeline with

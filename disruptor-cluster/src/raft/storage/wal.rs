@@ -21,6 +21,9 @@ const LAST: u8 = 2;
 
 const CHUNK_BYTES: usize = 256 << 10;
 
+/// In the journal's format, a segment's first frame begins at this offset.
+const SEGMENT_HEAD_BYTES: u64 = 4096;
+
 /// A busy log cycles through files of this total size, or a 64th of a smaller disk. Reusing files saves
 /// filling new ones with zeroes.
 const KEPT_BYTES: u64 = 32 << 20;
@@ -138,14 +141,24 @@ fn remove_cut_files(directory: &Path) {
     }
 }
 
-/// Whether a log could be opened again, and reaches at least `end`. Fails if anything but damage keeps it
-/// from being read. An open log may remove a file meanwhile, so only `true` can be trusted for it.
-pub(crate) fn is_intact(directory: &Path, end: Sequence) -> io::Result<bool> {
+/// Describes the damage that would keep a log from opening again, or from reaching `end`. Fails if anything
+/// else keeps it from being read. An open log may remove a file meanwhile, which looks like damage too.
+pub(crate) fn find_damage(directory: &Path, end: Sequence) -> io::Result<Option<String>> {
     match Reader::open_checked(directory, Check::Tail) {
-        Ok(reader) => Ok(reader.next_sequence() >= end),
-        Err(error) if error.damaged_file().is_some() || is_loss(&error) => Ok(false),
+        Ok(reader) if reader.next_sequence() >= end => Ok(None),
+        Ok(_) => Ok(Some(format!("{} has lost its last records", directory.display()))),
+        Err(error) if error.damaged_file().is_some() || is_loss(&error) => Ok(Some(error.to_string())),
         Err(error) => Err(io::Error::other(error)),
     }
+}
+
+/// Returns the log's first damaged segment, if that has none of the chunks below `end`.
+fn find_damaged_spare(directory: &Path, end: Sequence) -> Option<PathBuf> {
+    let (intact_part, damage) = Reader::open_up_to_damage(directory).ok()?;
+    let damage = damage?;
+    // Nothing is read from a segment whose head is damaged, so the intact part lies in earlier segments.
+    let is_in_head = damage.offset < SEGMENT_HEAD_BYTES && damage.path.is_file();
+    if is_in_head && intact_part.next_sequence() >= end { Some(damage.path) } else { None }
 }
 
 /// Returns the intact records of a log that may be damaged. Fails if anything but damage keeps them from
@@ -339,18 +352,45 @@ impl Wal {
         if self.erased_at.is_some_and(|at| at.elapsed() < retention_age / ERASURES_PER_RETENTION_AGE) {
             return Ok(());
         }
-        // Close the journal, because `erase_files` opens it with other options.
+        self.erased_at = Some(Instant::now());
+        self.while_closed(from, |options, directory| erase_files(options, directory).map_err(failure))
+    }
+
+    /// Removes a damaged segment that this suspended log has prepared, but not used. Returns its path, or
+    /// `None` if there is no such segment. The next opening couldn't tell that it has no acknowledged record.
+    pub(crate) fn remove_damaged_spare(&mut self, from: Sequence) -> io::Result<Option<PathBuf>> {
+        let end = self.end().ok_or_else(closed)?;
+        let Some(spare) = find_damaged_spare(&self.directory, end) else { return Ok(None) };
+        let remove = |_, _: &Path| {
+            std::fs::remove_file(&spare)?;
+            disruptor_engine::files::sync_parent(&spare)
+        };
+        self.while_closed(from, remove)?;
+        if self.end() != Some(end) {
+            // More damage has appeared meanwhile. No record may follow the lost ones.
+            self.close();
+            return Err(closed());
+        }
+        Ok(Some(spare))
+    }
+
+    /// Closes the journal, lets `change` work on its files, and opens it as suspended. It keeps its records
+    /// since `from`.
+    fn while_closed(
+        &mut self,
+        from: Sequence,
+        change: impl FnOnce(Options, &Path) -> io::Result<()>,
+    ) -> io::Result<()> {
         self.suspend()?;
         let suspended = self.files.take().ok_or_else(closed)?;
         drop(suspended);
         let options = self.options.clone().keep_from(from);
-        let erased = erase_files(options.clone(), &self.directory);
-        // Open the journal again even if erasing has failed, so that the log stays usable.
+        let changed = change(options.clone(), &self.directory);
+        // Open the journal again even if the change has failed, so that the log stays usable.
         let mut journal = options.open_suspended(&self.directory).map_err(failure)?;
         journal.unlock();
         self.files = Some(Files::Suspended(Box::new(journal)));
-        self.erased_at = Some(Instant::now());
-        erased.map_err(failure)
+        changed
     }
 
     /// Frees the log's thread, buffers and open files, until the next write.

@@ -22,7 +22,7 @@ use crate::raft::storage::log::Log;
 use crate::raft::storage::machine::Machine;
 use crate::raft::storage::site::{Site, log_name};
 use crate::raft::storage::store::{Repair, Store};
-use crate::raft::storage::wal::{Record, Wal, is_intact};
+use crate::raft::storage::wal::{Record, Wal, find_damage};
 use crate::replication::{move_aside, moved_aside};
 
 struct Builder(Arc<Node>);
@@ -277,14 +277,47 @@ async fn a_scrub_finds_damage_in_a_log_that_is_being_written() {
         let has_events = true;
         let end = store.machine.log.wal().write(&[Record::Truncate(None)], has_events).expect("written");
         let log = site.raft().join(log_name(store.replica));
-        assert!(is_intact(&log, end).expect("read"), "an intact log needn't be suspended");
+        assert_eq!(find_damage(&log, end).expect("read"), None, "an intact log needn't be suspended");
         assert!(!site.scrub(&store.machine, &mut drop).expect("checked"));
 
         harm(&log.join("00000000000000000001.segment")).expect("damaged");
-        assert!(site.scrub(&store.machine, &mut drop).expect("checked"), "harm {number}");
+        let mut lines = Vec::new();
+        assert!(site.scrub(&store.machine, &mut |line| lines.push(line)).expect("checked"), "harm {number}");
+        assert!(lines.concat().contains(&log_name(store.replica)), "{lines:?}");
 
         let machine = store.machine.clone();
         store.close(|| ());
         assert!(site.scrub(&machine, &mut drop).is_err(), "a closed replica doesn't count as checked");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_scrub_removes_a_damaged_spare_segment_and_the_replica_keeps_its_vote() {
+    let directory = tempfile::tempdir().expect("created");
+    let machine = Arc::<Network>::default().boot("a", 0);
+    let (node, _list) =
+        Node::start(settings("a", &["b"], directory.path()), machine, Handle::current()).expect("started");
+    let site = Site::new(
+        Arc::clone(&node.storage),
+        Key::new("stream", 1),
+        directory.path().join("stream"),
+        options(),
+    );
+    let store = site.open(Repair::Nothing, &mut drop).expect("opened");
+    let replica = store.replica;
+    let has_events = true;
+    let write = || store.machine.log.wal().write(&[Record::Truncate(None)], has_events).expect("written");
+    let end = write();
+    store.machine.log.wal().suspend().expect("suspended");
+    let spare = site.raft().join(log_name(replica)).join("00000000000000000002.segment");
+    fs::write(&spare, [7; 8192]).expect("damaged");
+
+    let mut lines = Vec::new();
+    assert!(!site.scrub(&store.machine, &mut |line| lines.push(line)).expect("checked"));
+    assert!(lines.concat().contains("02.segment was damaged"), "{lines:?}");
+    assert_eq!(write(), end + 1);
+    store.close(|| ());
+    let store = site.open(Repair::Nothing, &mut drop).expect("opened");
+    assert_eq!(store.replica, replica);
+    store.close(|| ());
 }

@@ -216,10 +216,12 @@ impl Group {
             let is_log_damaged = site.scrub(&replica.machine, &mut report);
             match is_log_damaged {
                 Ok(true) => replica.order(Order::Reopen(Repair::Nothing)),
-                // An earlier check may end after a later one.
-                Ok(false) => details.send_modify(|it| it.scrubbed_at = it.scrubbed_at.max(Some(began))),
-                // `scrubbed_at` stays behind, so the application knows that it must ask again.
-                Err(error) => tracing::warn!(group = site.key.name, %error, "the replica's scrub has failed"),
+                Ok(false) => details.send_modify(|details| {
+                    // An earlier check may end after a later one.
+                    details.scrubbed_at = details.scrubbed_at.max(Some(began));
+                    details.scrub_failure = None;
+                }),
+                Err(error) => details.send_modify(|details| details.scrub_failure = Some(error.to_string())),
             }
         }));
     }
