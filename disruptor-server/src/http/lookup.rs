@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use axum::http::StatusCode;
-use disruptor_api::Code;
+use disruptor_api::{Code, Problem};
 use disruptor_cluster::replication::Role;
 use disruptor_engine::PublishError;
 
@@ -29,7 +29,8 @@ fn explain_absence(app: &App, name: &str) -> ApiError {
     // When this server's replica appears, `is_replicated` turns true and `may_have` turns false. Ask
     // `may_have` first: in the other order, both could be false, and an existing pipeline would get a 404.
     let cluster_may_have_it = app.cluster.as_ref().is_some_and(|cluster| cluster.may_have(name));
-    if let Some(problems) = app.pipelines.failure(name) {
+    if let Some(mut problems) = app.pipelines.failure(name) {
+        add_problem_of_replica(app, name, &mut problems);
         return ApiError::problems(StatusCode::SERVICE_UNAVAILABLE, problems);
     }
     let Some(cluster) = &app.cluster else { return no_such_pipeline(name) };
@@ -47,6 +48,16 @@ fn explain_absence(app: &App, name: &str) -> ApiError {
         ));
     }
     no_such_pipeline(name)
+}
+
+/// Adds what keeps this server's replica from working, such as the servers that a migration still waits for.
+fn add_problem_of_replica(app: &App, name: &str, problems: &mut Vec<Problem>) {
+    let status = app.cluster.as_ref().and_then(|cluster| cluster.status(name));
+    let Some(cause) = status.and_then(|status| status.problem) else { return };
+    let is_known = problems.iter().any(|problem| cause.contains(&problem.text));
+    if !is_known {
+        problems.push(Problem::new(cause));
+    }
 }
 
 fn no_such_pipeline(name: &str) -> ApiError {

@@ -122,6 +122,15 @@ impl Replica {
         self.machine.log.state().history
     }
 
+    /// Whether the stream may end with events that were never committed, although it shows them as committed.
+    ///
+    /// On NATS, a journal gets its events before their commit, so a deposed leader's last events may be void.
+    /// A history settles that: its founder commits its own events, and any other replica joins only if the
+    /// leader has the same ones.
+    pub(crate) fn may_have_uncommitted_events(&self) -> bool {
+        matches!(self.past, Past::Nats(_)) && self.history().is_none()
+    }
+
     /// Returns the latest vote. Unlike openraft's metrics, this doesn't wait for a hung disk.
     pub(crate) fn vote(&self) -> Ballot {
         self.machine.log.state().vote.unwrap_or_default()

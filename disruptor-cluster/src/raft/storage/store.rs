@@ -2,8 +2,8 @@
 //!
 //! Raft is safe only if a voter never forgets. So opening gives the replica a new id and an empty log at any
 //! sign that it may have: its directory is a copy, its checkpoint or its log is damaged, or its journal ends
-//! before the checkpoint. The replica keeps its events, which are all committed, and its former log stays for
-//! a recovery until the replica votes again.
+//! before the checkpoint. The replica keeps its events, and its former log stays for a recovery until the
+//! replica votes again.
 
 use std::fs;
 use std::io::{self, ErrorKind};

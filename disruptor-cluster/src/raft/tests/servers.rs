@@ -16,6 +16,8 @@ use super::machines::{Disk, Machine, Network, Weather};
 use crate::raft::formats::message::Call;
 use crate::raft::running::node::Node;
 use crate::raft::{Key, RaftSettings};
+use crate::replication::checkpoint::NatsCheckpoint;
+use crate::replication::checkpoint::term::Leader;
 use crate::replication::{Host, Replication, Role};
 
 const TICK: Duration = Duration::from_millis(40);
@@ -94,6 +96,17 @@ impl Image {
         bytes[0] ^= 1;
         fs::write(path, bytes).expect("written");
     }
+
+    /// Appends an event to the stream, as a replica on NATS does in this epoch, whether or not it is committed.
+    pub(super) fn append_on_nats(&self, epoch: u64, payload: &str) {
+        let directory = self.directory.join("orders");
+        let stream = options().open(&directory).expect("opened");
+        stream.publisher().publish(payload).expect("published").wait().expect("synced");
+        stream.close();
+        let leader = Leader { epoch, node: "a".to_owned(), instance: 1, url: String::new(), next: 0 };
+        let checkpoint = NatsCheckpoint { id: key().id, leader: Some(leader), ..NatsCheckpoint::default() };
+        checkpoint.write(&directory).expect("written");
+    }
 }
 
 pub(super) struct Servers {
@@ -152,8 +165,12 @@ impl Servers {
 
     /// Returns a running server's files as they are now.
     pub(super) fn image_of(&mut self, name: &str) -> Image {
+        let original = self.running[name].image.clone();
+        self.copy_of(&original)
+    }
+
+    pub(super) fn copy_of(&mut self, original: &Image) -> Image {
         let directory = self.empty_disk().directory;
-        let original = &self.running[name].image;
         copy(&original.directory, &directory);
         Image { directory, birth: original.birth }
     }
@@ -218,6 +235,10 @@ impl Servers {
     pub(super) fn leader_among(&self, names: &[&str]) -> String {
         let leads = |name: &&&str| self.running[**name].replication.status().role == Role::Leader;
         (*names.iter().find(leads).expect("one of them leads")).to_owned()
+    }
+
+    pub(super) fn has_stream(&self, name: &str) -> bool {
+        lock(&self.running[name].application).stream.is_some()
     }
 
     pub(super) fn takes_events(&self, name: &str) -> bool {

@@ -81,7 +81,9 @@ impl Group {
         let mut following = replica.following.subscribe();
         let mut contact = Contact { asked_at: None, reached_at: Instant::now(), leader_end: None };
         loop {
+            self.offer_stream(run).await;
             if let Some(vote) = replica.leading() {
+                assert!(self.host_has_stream, "a leader has a history, so its host has the stream");
                 match Box::pin(self.lead(run, vote)).await? {
                     Some(next) => return Ok(next),
                     None => continue,

@@ -74,6 +74,8 @@ pub(super) struct Group {
     key: Key,
     /// A job holds the lock for as long as it calls the host, so this task never waits for the lock.
     host: Arc<Mutex<Box<dyn Host>>>,
+    /// Whether the host has this run's stream, and so must release it.
+    host_has_stream: bool,
     commands: mpsc::Receiver<Command>,
     wishes: Wishes,
     /// The lines that the host hasn't logged yet.
@@ -117,6 +119,7 @@ impl Group {
             key: site.key.clone(),
             site,
             host,
+            host_has_stream: false,
             commands,
             wishes: Wishes::default(),
             lines: Vec::new(),

@@ -46,11 +46,11 @@ impl Group {
         let disk = node.storage.identity.disk.subscribe();
         let store = self.open_files(repair).await?;
         self.report_unhealed_damage(&store);
-        let (result, host_has_stream) = match self.begin_run(&node, &store, requested_repair, disk).await {
-            Ok(run) => (self.run_with_host(run).await, true),
-            Err(error) => (Err(error), false),
+        let result = match self.begin_run(&node, &store, requested_repair, disk).await {
+            Ok(run) => self.run_to_end(run).await,
+            Err(error) => Err(error),
         };
-        self.close_files(store, host_has_stream).await;
+        self.close_files(store).await;
         result
     }
 
@@ -66,9 +66,10 @@ impl Group {
 
     /// Notes the stream's damage for the next opening, and closes the files. If the host has the stream, it
     /// must release it.
-    async fn close_files(&mut self, store: Store, host_has_stream: bool) {
+    async fn close_files(&mut self, store: Store) {
         let opens = true;
         self.note_damage(store.stream.damage(), opens);
+        let host_has_stream = std::mem::take(&mut self.host_has_stream);
         let host = Arc::clone(&self.host);
         let release = move || {
             if host_has_stream {
@@ -130,11 +131,19 @@ impl Group {
         Ok(run)
     }
 
-    /// Gives the stream to the host, follows or leads until the run ends, and then stops openraft.
-    async fn run_with_host(&mut self, mut run: Run<'_>) -> io::Result<Next> {
-        let raft = run.replica.raft.clone();
+    /// Gives the stream to the host, unless the host has it already, or would see uncommitted events in it.
+    pub(super) async fn offer_stream(&mut self, run: &Run<'_>) {
+        if self.host_has_stream || run.replica.may_have_uncommitted_events() {
+            return;
+        }
         let stream = run.store.stream.clone();
         self.with_host(|host| host.follow(stream)).await;
+        self.host_has_stream = true;
+    }
+
+    /// Follows or leads until the run ends, and then stops openraft.
+    async fn run_to_end(&mut self, mut run: Run<'_>) -> io::Result<Next> {
+        let raft = run.replica.raft.clone();
         let result = self.follow(&mut run).await;
         let is_stalled = run.replica.is_stalled();
         drop(run);

@@ -155,7 +155,7 @@ impl Group {
     /// Calls `Host::restored`, once in each run, as soon as the stream has the notes and states that belong
     /// to its events.
     pub(super) async fn report_restored(&mut self, run: &mut Run<'_>, has_caught_up: bool) {
-        if run.is_restored || !run.is_whole() {
+        if run.is_restored || !self.host_has_stream || !run.is_whole() {
             return;
         }
         // After a crash, a saved state can include events that aren't committed again yet. Wait for those
