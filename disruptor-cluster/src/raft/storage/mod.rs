@@ -9,6 +9,7 @@
 //! | `catch_up` | reads the stream for a replica that is behind, and writes what that one has fetched |
 //! | `site` | where a replica's files are, whether or not they are open |
 //! | `salvage`, `damage` | reads what is intact in those files, and gives up what isn't |
+//! | `scrub` | checks them while they are open |
 //! | `store` | opens and closes them |
 
 pub(super) mod catch_up;
@@ -18,6 +19,7 @@ pub(super) mod identity;
 pub(super) mod log;
 pub(super) mod machine;
 pub(super) mod salvage;
+mod scrub;
 pub(super) mod site;
 pub(super) mod store;
 pub(super) mod wal;

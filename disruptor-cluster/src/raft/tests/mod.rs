@@ -7,7 +7,7 @@
 //! | `seeded` | a process for each seed, so that it repeats exactly |
 //! | `servers` | nodes on those machines, and the invariants |
 //! | `simulation` | the faults |
-//! | `storage` | openraft's suite |
+//! | `storage` | openraft's suite, and a replica's files |
 
 mod large;
 mod machines;

@@ -1,4 +1,4 @@
-//! Runs openraft's test suite on our log and state machine.
+//! Runs openraft's test suite on our log and state machine, and opens and scrubs damaged replicas.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -23,7 +23,30 @@ use crate::raft::storage::machine::Machine;
 use crate::raft::storage::site::{Site, log_name};
 use crate::raft::storage::store::{Repair, Store};
 use crate::raft::storage::wal::{Record, Wal, find_damage};
-use crate::replication::{move_aside, moved_aside};
+use crate::replication::{Replication, move_aside, moved_aside};
+
+/// A node without peers, which lends its storage to the replicas of a test.
+struct TestNode {
+    _list: Replication,
+    node: Arc<Node>,
+    directory: tempfile::TempDir,
+}
+
+impl TestNode {
+    fn start() -> Self {
+        let directory = tempfile::tempdir().expect("created");
+        let machine = Arc::<Network>::default().boot("a", 0);
+        let settings = settings("a", &["b"], directory.path());
+        let (node, _list) = Node::start(settings, machine, Handle::current()).expect("started");
+        Self { _list, node, directory }
+    }
+
+    /// Returns the site of a replica in this subdirectory.
+    fn site(&self, name: &str) -> Site {
+        let storage = Arc::clone(&self.node.storage);
+        Site::new(storage, Key::new("stream", 1), self.directory.path().join(name), options())
+    }
+}
 
 struct Builder(Arc<Node>);
 
@@ -42,21 +65,14 @@ impl StoreBuilder<Types, Log, Machine, Guard> for Builder {
 
 #[tokio::test(start_paused = true)]
 async fn the_storage_passes_the_suite_of_openraft() {
-    let directory = tempfile::tempdir().expect("created");
-    let machine = Arc::<Network>::default().boot("a", 0);
-    let (node, _list) =
-        Node::start(settings("a", &["b"], directory.path()), machine, Handle::current()).expect("started");
-    Suite::test_all(Builder(node)).await.expect("passed");
+    let node = TestNode::start();
+    Suite::test_all(Builder(Arc::clone(&node.node))).await.expect("passed");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_founder_that_stops_before_its_first_entry_has_no_history() {
-    let directory = tempfile::tempdir().expect("created");
-    let machine = Arc::<Network>::default().boot("a", 0);
-    let (node, _list) =
-        Node::start(settings("a", &["b"], directory.path()), machine, Handle::current()).expect("started");
-    let storage = Arc::clone(&node.storage);
-    let site = Site::new(storage, Key::new("stream", 1), directory.path().join("stream"), options());
+    let node = TestNode::start();
+    let site = node.site("stream");
     let store = site.open(Repair::Nothing, &mut drop).expect("opened");
     let history = History::begin(1, 0);
     assert_eq!(store.machine.log.adopt_with_first_entry(history), history);
@@ -71,21 +87,17 @@ async fn a_founder_that_stops_before_its_first_entry_has_no_history() {
 
 #[tokio::test(start_paused = true)]
 async fn an_interrupted_restart_keeps_the_replicas_id() {
-    let directory = tempfile::tempdir().expect("created");
-    let machine = Arc::<Network>::default().boot("a", 0);
-    let (node, _list) =
-        Node::start(settings("a", &["b"], directory.path()), machine, Handle::current()).expect("started");
-    let storage = Arc::clone(&node.storage);
-    let site = Site::new(storage, Key::new("stream", 1), directory.path().join("stream"), options());
+    let node = TestNode::start();
+    let site = node.site("stream");
     let store = site.open(Repair::Nothing, &mut drop).expect("opened");
     let replica = store.replica;
     store.close(|| ());
     site.open(Repair::Restart(7), &mut drop).expect("restarted").close(|| ());
 
-    fs::write(directory.path().join("stream.aside-9000000000.tar.gz"), b"").expect("written");
+    fs::write(node.directory.path().join("stream.aside-9000000000.tar.gz"), b"").expect("written");
     for has_log_moved in [false, true] {
         // Take back the last steps of the restart.
-        let old = directory.path().join("old");
+        let old = node.directory.path().join("old");
         let next = old.join("raft/next");
         fs::create_dir_all(old.join("raft")).expect("created");
         fs::rename(&site.directory, &next).expect("moved");
@@ -110,12 +122,8 @@ async fn an_interrupted_restart_keeps_the_replicas_id() {
 
 #[tokio::test(start_paused = true)]
 async fn a_half_restarted_replica_that_is_moved_back_keeps_its_log() {
-    let directory = tempfile::tempdir().expect("created");
-    let machine = Arc::<Network>::default().boot("a", 0);
-    let (node, _list) =
-        Node::start(settings("a", &["b"], directory.path()), machine, Handle::current()).expect("started");
-    let storage = Arc::clone(&node.storage);
-    let site = Site::new(storage, Key::new("stream", 1), directory.path().join("stream"), options());
+    let node = TestNode::start();
+    let site = node.site("stream");
     let store = site.open(Repair::Nothing, &mut drop).expect("opened");
     let replica = store.replica;
     store.close(|| ());
@@ -167,12 +175,8 @@ fn write_former_log(site: &Site) -> PathBuf {
 
 #[tokio::test(start_paused = true)]
 async fn only_damage_makes_a_former_log_count_as_lost() {
-    let directory = tempfile::tempdir().expect("created");
-    let machine = Arc::<Network>::default().boot("a", 0);
-    let (node, _list) =
-        Node::start(settings("a", &["b"], directory.path()), machine, Handle::current()).expect("started");
-    let storage = Arc::clone(&node.storage);
-    let site = Site::new(storage, Key::new("stream", 1), directory.path().join("stream"), options());
+    let node = TestNode::start();
+    let site = node.site("stream");
     let log = write_former_log(&site);
     let files: Vec<_> = fs::read_dir(&log).expect("listed").map(|it| it.expect("listed").path()).collect();
     let salvaged_end = || {
@@ -182,7 +186,7 @@ async fn only_damage_makes_a_former_log_count_as_lost() {
         end
     };
 
-    let hidden = directory.path().join("hidden");
+    let hidden = node.directory.path().join("hidden");
     fs::rename(&log, &hidden).expect("moved");
     obstruct(&log);
     assert!(site.open(Repair::Forget("a test says so"), &mut drop).is_err(), "the directory doesn't open");
@@ -211,13 +215,8 @@ async fn only_damage_makes_a_former_log_count_as_lost() {
 
 #[tokio::test(start_paused = true)]
 async fn no_history_begins_without_the_events_that_the_opening_has_found() {
-    let directory = tempfile::tempdir().expect("created");
-    let machine = Arc::<Network>::default().boot("a", 0);
-    let (node, _list) =
-        Node::start(settings("a", &["b"], directory.path()), machine, Handle::current()).expect("started");
-    let storage = Arc::clone(&node.storage);
-    let site = Site::new(storage, Key::new("stream", 1), directory.path().join("stream"), options());
-    let site = Arc::new(site);
+    let node = TestNode::start();
+    let site = Arc::new(node.site("stream"));
     let log = write_former_log(&site);
     let store = site.open(Repair::Nothing, &mut drop).expect("opened");
     fs::remove_dir_all(&log).expect("removed");
@@ -234,12 +233,8 @@ async fn no_history_begins_without_the_events_that_the_opening_has_found() {
 
 #[tokio::test(start_paused = true)]
 async fn a_file_that_cannot_be_examined_does_not_count_as_missing() {
-    let directory = tempfile::tempdir().expect("created");
-    let machine = Arc::<Network>::default().boot("a", 0);
-    let (node, _list) =
-        Node::start(settings("a", &["b"], directory.path()), machine, Handle::current()).expect("started");
-    let storage = Arc::clone(&node.storage);
-    let site = Site::new(storage, Key::new("stream", 1), directory.path().join("stream"), options());
+    let node = TestNode::start();
+    let site = node.site("stream");
     site.open(Repair::Nothing, &mut drop).expect("opened").close(|| ());
 
     let next = site.raft().join("next");
@@ -266,13 +261,9 @@ async fn a_scrub_finds_damage_in_a_log_that_is_being_written() {
         |segment| fs::write(segment, &fs::read(segment)?[..4096]),
         |segment| fs::write(segment, vec![0; fs::read(segment)?.len()]),
     ];
-    let directory = tempfile::tempdir().expect("created");
-    let machine = Arc::<Network>::default().boot("a", 0);
-    let (node, _list) =
-        Node::start(settings("a", &["b"], directory.path()), machine, Handle::current()).expect("started");
+    let node = TestNode::start();
     for (number, harm) in harms.into_iter().enumerate() {
-        let path = directory.path().join(number.to_string());
-        let site = Site::new(Arc::clone(&node.storage), Key::new("stream", 1), path, options());
+        let site = node.site(&number.to_string());
         let store = site.open(Repair::Nothing, &mut drop).expect("opened");
         let has_events = true;
         let end = store.machine.log.wal().write(&[Record::Truncate(None)], has_events).expect("written");
@@ -293,16 +284,8 @@ async fn a_scrub_finds_damage_in_a_log_that_is_being_written() {
 
 #[tokio::test(start_paused = true)]
 async fn a_scrub_removes_a_damaged_spare_segment_and_the_replica_keeps_its_vote() {
-    let directory = tempfile::tempdir().expect("created");
-    let machine = Arc::<Network>::default().boot("a", 0);
-    let (node, _list) =
-        Node::start(settings("a", &["b"], directory.path()), machine, Handle::current()).expect("started");
-    let site = Site::new(
-        Arc::clone(&node.storage),
-        Key::new("stream", 1),
-        directory.path().join("stream"),
-        options(),
-    );
+    let node = TestNode::start();
+    let site = node.site("stream");
     let store = site.open(Repair::Nothing, &mut drop).expect("opened");
     let replica = store.replica;
     let has_events = true;

@@ -1,0 +1,83 @@
+//! Checks and repairs the files that a replica has beside its stream, while the replica is open. Everything
+//! here waits for the disk.
+
+use std::io;
+use std::path::Path;
+
+use disruptor_engine::{Sequence, lock};
+
+use super::log::Log;
+use super::machine::Shared;
+use super::site::{Site, log_name};
+use super::wal;
+use crate::replication::checkpoint::NatsCheckpoint;
+
+/// Checks a log that is in use and keeps its records since `from`, and reports any damage. Returns whether
+/// the replica must be opened again.
+fn scrub_log(
+    log: &Log,
+    directory: &Path,
+    from: Sequence,
+    report: &mut dyn FnMut(String),
+) -> io::Result<bool> {
+    // A log that has failed is closed, and must be opened again just like a damaged one.
+    let Some(end) = log.wal().end() else { return Ok(true) };
+    // The first reading holds no lock, so that an intact log delays no write.
+    let Some(suspected) = wal::find_damage(directory, end)? else { return Ok(false) };
+
+    // The log's own retention may have got in the way, so read the files again while they are at rest.
+    let mut files = log.wal();
+    let Some(end) = files.end() else { return Ok(true) };
+    let removed = files.suspend().and_then(|()| files.remove_damaged_spare(from));
+    let damage = if removed.is_ok() { wal::find_damage(directory, end)? } else { Some(suspected) };
+    // `report` waits for the application, which may be waiting for a write.
+    drop(files);
+
+    if let Ok(Some(spare)) = removed {
+        report(format!("{} was damaged, and is removed because it had no records", spare.display()));
+    }
+    if let Some(damage) = &damage {
+        report(format!("this replica is opened again to repair its Raft log: {damage}"));
+    }
+    Ok(damage.is_some())
+}
+
+impl Site {
+    /// Rewrites a damaged `replica.json` with the stream's id, which is all that a replica on Raft needs of
+    /// that file.
+    pub(super) fn repair_replica_file(&self, report: &mut dyn FnMut(String)) -> io::Result<()> {
+        let Some(path) = NatsCheckpoint::find_damaged(&self.directory) else { return Ok(()) };
+        let is_on_raft = self.checkpoint().is_ok() || !self.logs().is_empty();
+        if !is_on_raft {
+            // The replica may come from NATS. Its file then says how it ranks among the other replicas, and a
+            // rewrite would lose that.
+            return Ok(());
+        }
+        NatsCheckpoint::create(&self.directory, self.key.id).map_err(io::Error::other)?;
+        report(format!("{} was damaged, and is rewritten", path.display()));
+        Ok(())
+    }
+
+    /// Rewrites an open replica's checkpoint and `replica.json` if they are damaged or missing. Returns
+    /// whether the log is damaged, which only opening the replica again can repair. Fails if the files
+    /// couldn't be checked.
+    pub(crate) fn scrub(&self, machine: &Shared, report: &mut dyn FnMut(String)) -> io::Result<bool> {
+        let stored = lock(&machine.stored);
+        // A closed replica has no checkpoint in memory.
+        let checkpoint = stored.as_ref().ok_or_else(wal::closed)?;
+        if self.checkpoint().is_err() {
+            self.write_checkpoint(checkpoint)?;
+            report(format!("{} was damaged, and is rewritten", machine.checkpoint_path.display()));
+        }
+        self.repair_replica_file(report)?;
+        if matches!(NatsCheckpoint::stored(&self.directory), Ok(None)) {
+            NatsCheckpoint::create(&self.directory, self.key.id).map_err(io::Error::other)?;
+            report(format!("`replica.json` was missing from {}, and is rewritten", self.directory.display()));
+        }
+        let log_directory = self.raft().join(log_name(checkpoint.replica));
+        let (first_needed_record, _) = checkpoint.log;
+        // The next checkpoint must not wait while the log is read.
+        drop(stored);
+        scrub_log(&machine.log, &log_directory, first_needed_record, report)
+    }
+}
