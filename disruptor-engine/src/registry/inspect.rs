@@ -56,6 +56,28 @@ impl ConsumerFiles {
         file.strip_prefix(directory.join("consumers")).ok()?.iter().next()?.to_str()
     }
 
+    /// Returns whether the stream in this directory has the consumer, even with damaged files.
+    ///
+    /// # Errors
+    /// Returns an [`Error`] if the name is invalid, or the directory can't be examined.
+    #[doc(hidden)]
+    pub fn exist(directory: &Path, consumer: &str) -> Result<bool, Error> {
+        let directory = consumer_directory(directory, consumer)?;
+        directory.try_exists().map_err(Error::io("find", &directory))
+    }
+
+    /// Durably removes a consumer from the closed stream in this directory, if the stream has it.
+    ///
+    /// # Errors
+    /// Returns an [`Error`] if its files can't be removed.
+    #[doc(hidden)]
+    pub fn remove(directory: &Path, consumer: &str) -> Result<(), Error> {
+        if !Self::exist(directory, consumer)? {
+            return Ok(());
+        }
+        remove_directory(&consumer_directory(directory, consumer)?)
+    }
+
     /// Reads a consumer's files from the stream in this directory, which may be open. The result is empty if
     /// the stream has no such consumer.
     ///

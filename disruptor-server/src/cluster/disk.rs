@@ -14,8 +14,9 @@ use std::{fs, io};
 
 use disruptor_api::Definition;
 use disruptor_cluster::Listing;
-use disruptor_cluster::replication::copy_id;
+use disruptor_cluster::replication::{REPLICATE, copy_id};
 use disruptor_engine::files;
+use disruptor_engine::replica::ConsumerFiles;
 use serde::{Deserialize, Serialize};
 
 use crate::pipeline::{Pipeline, STREAM, read_definition};
@@ -140,7 +141,10 @@ fn may_have_events(directory: &Path) -> bool {
 
 /// Durably removes the files that mark a directory as a replica. The events are kept.
 pub(super) fn unmark(directory: &Path) -> io::Result<()> {
-    // A position without a Raft log would look like damage, so the position goes first.
+    // The consumer that replicates the stream goes first. Without the other files, it would show a replica
+    // that has lost them, and retention would wait for it.
+    ConsumerFiles::remove(&directory.join(STREAM), REPLICATE).map_err(io::Error::other)?;
+    // A position without a Raft log would look like damage, so the position goes next.
     let position = directory.join(STREAM).join(POSITION_FILE);
     if_there(fs::remove_file(&position))?;
     if_there(fs::remove_dir_all(directory.join(STREAM).join(RAFT_DIRECTORY)))?;

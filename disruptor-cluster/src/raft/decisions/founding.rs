@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use crate::raft::formats::message::{Past, Standing};
 use crate::raft::formats::types::Key;
+use crate::replication::checkpoint::term::majority;
 
 /// How long a new group waits for nodes that are connected, but haven't opened their replicas.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(1);
@@ -31,6 +32,8 @@ pub(crate) enum Step {
     Wait,
     /// This many more nodes must respond.
     Lacks(usize),
+    /// The replicas come from NATS, and only an operator can tell which of them to keep.
+    Undecidable,
 }
 
 /// Returns what the replica `own` does next to begin its group's log. `others` are the replicas that have
@@ -45,6 +48,9 @@ pub(crate) fn decide(key: &Key, own: &Standing, others: &[Standing], census: Cen
     let needed = needed_responses(best, census);
     if present < needed {
         return Step::Lacks(needed - present);
+    }
+    if may_lack_events_from_nats(best, own, others, needed) {
+        return Step::Undecidable;
     }
     // Only the best replica begins the log.
     if best.replica != own.replica {
@@ -62,6 +68,26 @@ pub(crate) fn decide(key: &Key, own: &Standing, others: &[Standing], census: Cen
 fn best_replica<'a>(key: &Key, own: &'a Standing, others: &'a [Standing]) -> &'a Standing {
     let all = others.iter().chain([own]);
     all.max_by_key(|it| (it.past, it.committed, key.rank(it.member.disk))).unwrap_or(own)
+}
+
+/// Whether a replica from NATS that doesn't know its rank may have acknowledged events that `best` lacks. It
+/// can't if a majority of the `nodes` know their ranks, because one of those has each acknowledged event.
+fn may_lack_events_from_nats(best: &Standing, own: &Standing, others: &[Standing], nodes: usize) -> bool {
+    // A replica that has been on Raft has a history, which has settled this.
+    if !matches!(best.past, Past::Nats(_)) {
+        return false;
+    }
+    let mut ranked = 0;
+    let mut has_unranked_rival = false;
+    for replica in others.iter().chain([own]) {
+        let Past::Nats(rank) = replica.past else { continue };
+        if rank.is_known() {
+            ranked += 1;
+        } else if replica.replica != best.replica && replica.committed > 0 {
+            has_unranked_rival = true;
+        }
+    }
+    has_unranked_rival && ranked < majority(nodes)
 }
 
 /// Returns how many nodes must respond before `best` may begin the log. That depends on where its events come

@@ -11,7 +11,7 @@ use super::node::Node;
 use super::replica::{Order, Replica};
 use crate::raft::decisions::founding::{Census, PATIENCE, Step, decide};
 use crate::raft::formats::edit::Founding;
-use crate::raft::formats::message::Standing;
+use crate::raft::formats::message::{Past, Standing};
 use crate::raft::formats::types::{History, Key, Member, ReplicaId};
 use crate::raft::storage::store::{Repair, Seed};
 use crate::raft::transport::link::lost;
@@ -125,7 +125,8 @@ impl Replica {
         }
     }
 
-    /// Returns the group's first voters, or `None` if this replica must wait. Fails if too few nodes respond.
+    /// Returns the group's first voters, or `None` if this replica must wait. Fails if too few nodes respond,
+    /// or if an operator must choose.
     fn choose_founders(
         &self,
         own: &Standing,
@@ -140,6 +141,14 @@ impl Replica {
             Step::Lacks(_) if census.waited < PATIENCE && self.key != Key::REGISTRY => return Ok(None),
             Step::Lacks(count) => {
                 return Err(io::Error::other(self.describe_lack(count, census, own, others)));
+            }
+            Step::Undecidable => {
+                return Err(io::Error::other(format!(
+                    "no replica is known to have all events from NATS, because the replicas have diverged, or \
+                     some have lost `replica.json`; run `disruptor cluster resolve {}` on the server whose \
+                     events you want to keep",
+                    self.key.name
+                )));
             }
         };
         Ok(Some(founders.iter().map(|it| (it.replica, it.member.clone())).collect()))
@@ -159,10 +168,14 @@ impl Replica {
             );
         }
         let silent = self.names_without_response(own, others).join(", ");
-        self.endpoint.with_causes(format!(
+        let reason = self.endpoint.with_causes(format!(
             "it begins once {count} more of the servers {silent} respond, because one of them may have its \
              data"
-        ))
+        ));
+        if matches!(own.past, Past::Nats(_)) {
+            return format!("{reason}; if they still run on NATS, repeat `disruptor cluster migrate`");
+        }
+        reason
     }
 
     /// Returns the peers that the settings name, except for this node and `others`, which have responded.

@@ -44,15 +44,9 @@ fn scrub_log(
 
 impl Site {
     /// Rewrites a damaged `replica.json` with the stream's id, which is all that a replica on Raft needs of
-    /// that file.
+    /// that file. Raft's checkpoint must already say where the replica's events come from.
     pub(super) fn repair_replica_file(&self, report: &mut dyn FnMut(String)) -> io::Result<()> {
         let Some(path) = NatsCheckpoint::find_damaged(&self.directory) else { return Ok(()) };
-        let is_on_raft = self.checkpoint().is_ok() || !self.logs().is_empty();
-        if !is_on_raft {
-            // The replica may come from NATS. Its file then says how it ranks among the other replicas, and a
-            // rewrite would lose that.
-            return Ok(());
-        }
         NatsCheckpoint::create(&self.directory, self.key.id).map_err(io::Error::other)?;
         report(format!("{} was damaged, and is rewritten", path.display()));
         Ok(())

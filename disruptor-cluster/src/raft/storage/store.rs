@@ -10,7 +10,7 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
-use disruptor_engine::replica::{self, NoteWatch, Source, WriteAhead};
+use disruptor_engine::replica::{self, ConsumerFiles, NoteWatch, Source, WriteAhead};
 use disruptor_engine::{Sequence, Stream, files, lock};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -25,7 +25,7 @@ use crate::raft::formats::message::Past;
 use crate::raft::formats::types::{
     Applied, Ballot, DiskId, History, Id, Member, Members, ReplicaId, next_index,
 };
-use crate::replication::checkpoint::{NatsCheckpoint, RAFT_DIRECTORY};
+use crate::replication::checkpoint::{NatsCheckpoint, NatsRank, RAFT_DIRECTORY};
 use crate::replication::{REPLICATE, is_blank, move_aside, try_moved_aside};
 
 /// Where a restart prepares the empty replica, inside the old one's directory of Raft.
@@ -94,8 +94,7 @@ impl Site {
     /// the same name is first moved aside. `report` gets the lines for the application's log.
     pub(crate) fn open(&self, repair: Repair, report: &mut dyn FnMut(Line)) -> io::Result<Store> {
         self.resume_restart(report)?;
-        self.repair_replica_file(&mut |repair| report(Line::Repair(repair)))?;
-        let replica_file = NatsCheckpoint::stored(&self.directory).map_err(io::Error::other)?;
+        let replica_file = self.read_replica_file()?;
         if replica_file.as_ref().is_some_and(|file| file.id != self.key.id) {
             self.set_aside("it belongs to another pipeline with the same name", report)?;
             return self.open(Repair::Nothing, report);
@@ -105,7 +104,16 @@ impl Site {
             return self.open(Repair::Nothing, report);
         }
         let checkpoint = self.load_checkpoint(repair, replica_file.as_ref(), report)?;
+        self.repair_replica_file(&mut |repair| report(Line::Repair(repair)))?;
         self.open_from(checkpoint, report)
+    }
+
+    /// Returns the contents of `replica.json`, or `None` if the file is missing or damaged.
+    fn read_replica_file(&self) -> io::Result<Option<NatsCheckpoint>> {
+        match NatsCheckpoint::stored(&self.directory) {
+            Err(_) if NatsCheckpoint::find_damaged(&self.directory).is_some() => Ok(None),
+            read => read.map_err(io::Error::other),
+        }
     }
 
     /// Returns the stored checkpoint if it can be trusted, and otherwise stores that of a new replica.
@@ -143,17 +151,30 @@ impl Site {
     /// Creates Raft's directory, and returns a checkpoint with only what is known without the stored one: the
     /// disk's id, the directories' birth times, and where the stream's events come from.
     fn prepare_fresh_checkpoint(&self, replica_file: Option<&NatsCheckpoint>) -> io::Result<Checkpoint> {
-        let has_journal = self.directory.join("journal").try_exists()?;
+        let past = self.infer_past(replica_file)?;
         files::create_directories(&self.raft())?;
         let Storage { world, identity, .. } = &*self.storage;
         let disk = identity.id();
         let births = [identity.birth, world.birth(&self.raft())];
-        let past = match replica_file {
-            Some(file) => file.nats_rank().map_or(Past::Nothing, Past::Nats),
-            None if has_journal => Past::Local,
-            None => Past::Nothing,
-        };
         Ok(Checkpoint { disk, births, past, ..Checkpoint::default() })
+    }
+
+    /// Returns where the stream's events come from, judging by all files but the checkpoint.
+    fn infer_past(&self, replica_file: Option<&NatsCheckpoint>) -> io::Result<Past> {
+        if let Some(file) = replica_file {
+            return Ok(file.nats_rank().map_or(Past::Nothing, Past::Nats));
+        }
+        if !self.directory.join("journal").try_exists()? {
+            return Ok(Past::Nothing);
+        }
+        // A local stream founds its group without asking the other nodes, so a replica that has merely lost
+        // `replica.json` must not pass for one.
+        let was_replicated = ConsumerFiles::exist(&self.directory, REPLICATE).map_err(io::Error::other)?;
+        if !was_replicated {
+            return Ok(Past::Local);
+        }
+        let has_run_on_raft = !self.try_logs()?.is_empty();
+        Ok(if has_run_on_raft { Past::Nothing } else { Past::Nats(NatsRank::UNKNOWN) })
     }
 
     /// Gives the replica a new id and an empty log. `reason` is `None` for a replica that is new.

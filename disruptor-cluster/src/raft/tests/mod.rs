@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `large` | the largest entries leave the thread of all groups free for pings |
 //! | `machines` | simulated networks and disks |
+//! | `migration` | replicas that come from NATS |
 //! | `seeded` | a process for each seed, so that it repeats exactly |
 //! | `servers` | nodes on those machines, and the invariants |
 //! | `simulation` | the faults |
@@ -11,6 +12,7 @@
 
 mod large;
 mod machines;
+mod migration;
 mod seeded;
 mod servers;
 mod simulation;

@@ -17,8 +17,8 @@ use crate::raft::formats::message::Call;
 use crate::raft::running::node::Node;
 use crate::raft::{Key, RaftSettings};
 use crate::replication::checkpoint::NatsCheckpoint;
-use crate::replication::checkpoint::term::Leader;
-use crate::replication::{Host, Replication, Role};
+use crate::replication::checkpoint::term::{Divergence, Leader};
+use crate::replication::{Host, REPLICATE, Replication, Role};
 
 const TICK: Duration = Duration::from_millis(40);
 const CONSUMER: &str = "billing";
@@ -101,11 +101,25 @@ impl Image {
     pub(super) fn append_on_nats(&self, epoch: u64, payload: &str) {
         let directory = self.directory.join("orders");
         let stream = options().open(&directory).expect("opened");
+        drop(stream.named(REPLICATE, Start::First).expect("added"));
         stream.publisher().publish(payload).expect("published").wait().expect("synced");
         stream.close();
         let leader = Leader { epoch, node: "a".to_owned(), instance: 1, url: String::new(), next: 0 };
         let checkpoint = NatsCheckpoint { id: key().id, leader: Some(leader), ..NatsCheckpoint::default() };
         checkpoint.write(&directory).expect("written");
+    }
+
+    /// Records that the replica on NATS has acknowledged other events than another replica.
+    pub(super) fn diverge_on_nats(&self) {
+        let directory = self.directory.join("orders");
+        let mut checkpoint = NatsCheckpoint::read(&directory, key().id).expect("read");
+        let nodes = ["a".to_owned(), "b".to_owned()];
+        checkpoint.divergence = Some(Divergence { nodes, from: 0, ballot: checkpoint.ballot() });
+        checkpoint.write(&directory).expect("written");
+    }
+
+    pub(super) fn remove(&self, file: &str) {
+        fs::remove_file(self.directory.join(file)).expect("removed");
     }
 }
 
@@ -235,6 +249,17 @@ impl Servers {
     pub(super) fn leader_among(&self, names: &[&str]) -> String {
         let leads = |name: &&&str| self.running[**name].replication.status().role == Role::Leader;
         (*names.iter().find(leads).expect("one of them leads")).to_owned()
+    }
+
+    /// Returns the payloads of the events that a server's application can read.
+    pub(super) fn events(&self, name: &str) -> Vec<String> {
+        let stream = lock(&self.running[name].application).stream.clone().expect("the replica is open");
+        let mut consumer = stream.consumer(Start::First);
+        let mut payloads = Vec::new();
+        while let Some(event) = consumer.try_next().expect("read") {
+            payloads.push(String::from_utf8_lossy(event.payload()).into_owned());
+        }
+        payloads
     }
 
     pub(super) fn has_stream(&self, name: &str) -> bool {

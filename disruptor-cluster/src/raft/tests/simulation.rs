@@ -11,12 +11,12 @@ use tracing_subscriber::layer::SubscriberExt;
 
 use super::machines::Disk;
 use super::seeded::{own_seed, run_again};
-use super::servers::{Model, Servers, key};
+use super::servers::{Servers, key};
 use crate::raft::formats::message::{Call, Protocol, Reply};
 use crate::raft::formats::types::{Ballot, Id, Key, Member};
 use crate::replication::Role;
 
-const PEERS: [&str; 3] = ["a", "b", "c"];
+pub(super) const PEERS: [&str; 3] = ["a", "b", "c"];
 
 const LIST_CHECKPOINT: &str = "node/list/raft/checkpoint";
 
@@ -27,7 +27,7 @@ fn seeds(default: Range<u64>) -> Range<u64> {
 }
 
 /// Runs a scenario for each seed, on a cluster that has some events.
-fn simulate(default_seeds: Range<u64>, scenario: impl AsyncFn(&mut Servers)) {
+pub(super) fn simulate(default_seeds: Range<u64>, scenario: impl AsyncFn(&mut Servers)) {
     if let Some(seed) = own_seed() {
         return simulate_here(seed, scenario);
     }
@@ -405,38 +405,6 @@ fn the_list_has_changed_its_voters_when_a_pipeline_shows_the_change() {
             }
             servers.running[new].node.check_leave().await.expect("two voters would remain");
         }
-    });
-}
-
-#[test]
-fn a_replica_from_nats_shows_no_event_until_the_cluster_has_settled_which_are_committed() {
-    simulate(0..2, async |servers| {
-        // Begin again, with the disks of a cluster on NATS.
-        for name in PEERS {
-            servers.crash(name);
-        }
-        servers.rest(Duration::from_secs(2)).await;
-        *lock(&servers.model) = Model::default();
-        let deposed = servers.empty_disk();
-        deposed.append_on_nats(1, "committed by the first leader");
-        let standby = servers.copy_of(&deposed);
-        let leader = servers.copy_of(&deposed);
-        deposed.append_on_nats(1, "void");
-        leader.append_on_nats(2, "committed by the second leader");
-
-        servers.start("a", &PEERS, deposed);
-        servers.start("b", &PEERS, standby);
-        servers.rest(Duration::from_secs(3)).await;
-        assert!(!servers.has_stream("a"));
-
-        // The first run has stored the void event as committed, so a restart must not trust that.
-        let deposed = servers.crash("a");
-        servers.start("a", &PEERS, deposed);
-        servers.rest(Duration::from_secs(3)).await;
-        assert!(!servers.has_stream("a"));
-
-        // From now on, the model compares every event that any replica shows.
-        servers.start("c", &PEERS, leader);
     });
 }
 

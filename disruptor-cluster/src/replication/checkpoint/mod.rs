@@ -36,6 +36,14 @@ pub(crate) struct NatsRank {
 }
 
 impl NatsRank {
+    /// The lowest rank, for a replica that can't tell how its events compare with those of the others.
+    pub(crate) const UNKNOWN: Self = Self { ballot: (0, 0), end: 0, was_leader: false, record: 0, epoch: 0 };
+
+    /// Whether the replica has caught up with a term, and can still vouch for that.
+    pub(crate) fn is_known(self) -> bool {
+        self.ballot != Self::UNKNOWN.ballot
+    }
+
     /// Adds the end of the replica's events, which only its journal knows.
     pub(crate) fn ending_at(self, end: Sequence) -> Self {
         Self { end, ..self }
@@ -123,6 +131,10 @@ impl NatsCheckpoint {
     /// never had a leader on NATS.
     pub(crate) fn nats_rank(&self) -> Option<NatsRank> {
         let leader = self.leader.as_ref()?;
+        if self.divergence.is_some() {
+            // Two replicas have acknowledged different events, so the later term proves nothing.
+            return Some(NatsRank { epoch: leader.epoch, ..NatsRank::UNKNOWN });
+        }
         let rank = self.rank();
         Some(NatsRank {
             ballot: (rank.generation, rank.epoch),

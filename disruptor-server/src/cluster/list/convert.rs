@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use disruptor_api::{Definition, Problem};
-use disruptor_cluster::replication::{REPLICATE, Role};
+use disruptor_cluster::replication::Role;
 use disruptor_cluster::{Listing, Slot};
 use disruptor_engine::{Reader, Sequence, Stream};
 
@@ -120,11 +120,7 @@ impl Cluster {
         self.forget(name);
         // An error needs no handling here: `reopen_local` records it, and clients see it when they use the
         // pipeline.
-        if let Ok(local) = self.pipelines.reopen_local(old) {
-            // Remove this consumer, or retention would wait for it. The consumer doesn't exist if replication
-            // never started.
-            let _ = local.pipeline.stream().remove_consumer(REPLICATE);
-        }
+        let _ = self.pipelines.reopen_local(old);
         Ok(())
     }
 

@@ -1,0 +1,114 @@
+//! Starts simulated servers on the disks of a cluster on NATS. The model compares every event that any replica
+//! shows, so each test also fails if a void event is ever read.
+
+use std::time::Duration;
+
+use disruptor_engine::lock;
+
+use super::servers::{Image, Model, Servers};
+use super::simulation::{PEERS, simulate};
+
+const REPLICA_FILE: &str = "orders/replica.json";
+const ACKNOWLEDGED: [&str; 2] = ["under the first leader", "under the second leader"];
+
+/// Longer than any wait of a founding.
+const FOUNDING_TIME: Duration = Duration::from_secs(4);
+
+/// The disks of a cluster on NATS after a failover.
+struct Disks {
+    /// It has the most events, but the last ones were never committed.
+    deposed: Image,
+    leader: Image,
+    standby: Image,
+}
+
+/// Ends the cluster that the simulation has begun with, and returns other disks for its servers.
+async fn disks_from_nats(servers: &mut Servers) -> Disks {
+    for name in PEERS {
+        servers.crash(name);
+    }
+    // Let the clients of that cluster give up.
+    servers.rest(FOUNDING_TIME).await;
+    *lock(&servers.model) = Model::default();
+
+    let deposed = servers.empty_disk();
+    deposed.append_on_nats(1, ACKNOWLEDGED[0]);
+    let leader = servers.copy_of(&deposed);
+    deposed.append_on_nats(1, "void");
+    deposed.append_on_nats(1, "void too");
+    leader.append_on_nats(2, ACKNOWLEDGED[1]);
+    let standby = servers.copy_of(&leader);
+    Disks { deposed, leader, standby }
+}
+
+#[test]
+fn a_replica_shows_no_event_until_the_cluster_has_settled_which_are_committed() {
+    simulate(0..1, async |servers| {
+        let Disks { deposed, leader, standby } = disks_from_nats(servers).await;
+        servers.start("a", &PEERS, deposed);
+        servers.start("b", &PEERS, standby);
+        servers.rest(FOUNDING_TIME).await;
+        assert!(!servers.has_stream("a"));
+
+        // The first run has stored the void events as committed, so a restart must not trust that.
+        let deposed = servers.crash("a");
+        servers.start("a", &PEERS, deposed);
+        servers.rest(FOUNDING_TIME).await;
+        assert!(!servers.has_stream("a"));
+
+        servers.start("c", &PEERS, leader);
+        servers.rest(FOUNDING_TIME).await;
+        assert_eq!(servers.events("a"), ACKNOWLEDGED);
+    });
+}
+
+#[test]
+fn a_replica_that_has_lost_its_rank_waits_for_the_others() {
+    let harms: [fn(&Image, &str); 2] = [Image::remove, Image::damage];
+    simulate(0..1, async |servers| {
+        for harm in harms {
+            let Disks { deposed, leader, standby } = disks_from_nats(servers).await;
+            harm(&deposed, REPLICA_FILE);
+            servers.start("a", &PEERS, deposed);
+            servers.start("b", &PEERS, standby);
+            servers.start("c", &PEERS, leader);
+            // The list of pipelines begins, but the other two servers are slow to open the stream.
+            servers.stop_replica("b");
+            servers.stop_replica("c");
+            servers.rest(FOUNDING_TIME).await;
+            assert_eq!(servers.leader(), None);
+            assert!(!servers.has_stream("a"));
+
+            for name in ["b", "c"] {
+                let disk = servers.crash(name);
+                servers.start(name, &PEERS, disk);
+            }
+            servers.rest(FOUNDING_TIME).await;
+            assert_eq!(servers.events("a"), ACKNOWLEDGED);
+        }
+    });
+}
+
+#[test]
+fn an_operator_chooses_if_most_replicas_have_lost_their_rank_or_have_diverged() {
+    let harms: [fn(&Image); 2] = [|disk| disk.remove(REPLICA_FILE), Image::diverge_on_nats];
+    simulate(0..1, async |servers| {
+        for harm in harms {
+            let Disks { deposed, leader, standby } = disks_from_nats(servers).await;
+            harm(&leader);
+            harm(&standby);
+            servers.start("a", &PEERS, deposed);
+            servers.start("b", &PEERS, standby);
+            servers.start("c", &PEERS, leader);
+            servers.rest(FOUNDING_TIME).await;
+            for server in servers.running.values() {
+                let problem = server.replication.status().problem.expect("it doesn't begin");
+                assert!(problem.contains("`disruptor cluster resolve orders`"), "{problem}");
+            }
+
+            servers.running["c"].replication.ask_to_resolve();
+            servers.rest(FOUNDING_TIME).await;
+            assert_eq!(servers.events("a"), ACKNOWLEDGED);
+        }
+    });
+}
