@@ -199,6 +199,13 @@ impl Cluster {
         matches!(&self.0, Backend::Raft(raft) if !raft.is_connected(node))
     }
 
+    /// Whether this node runs on Raft, and has founded or joined a cluster there.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_joined_raft(&self) -> bool {
+        matches!(&self.0, Backend::Raft(raft) if raft.has_joined())
+    }
+
     /// On Raft, returns the names of the nodes to which this one has a connection.
     #[must_use]
     pub fn connected_nodes(&self) -> Vec<String> {

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use disruptor_api::Problem;
+use disruptor_cluster::membership::Member;
 use disruptor_cluster::replication::{Role, stored_voters};
 use disruptor_cluster::{Cluster as Backend, Error, RaftSettings, Recovered, RecoveryPlan};
 use disruptor_engine::{Sequence, files};
@@ -204,7 +205,28 @@ impl Cluster {
     }
 
     pub(crate) fn plan_recovery(&self, lost: Option<&[String]>) -> Result<RecoveryPlan, Refusal> {
-        Ok(self.backend().plan_recovery(lost)?)
+        let plan = self.backend().plan_recovery(lost)?;
+        self.ensure_none_is_on_nats(&plan.lost)?;
+        Ok(plan)
+    }
+
+    /// Refuses to count a server as lost that an interrupted migration may have left on NATS. Raft hears
+    /// nothing of such a server, although it may be acknowledging events.
+    fn ensure_none_is_on_nats(&self, lost: &[String]) -> Result<(), Refusal> {
+        // The cluster on Raft begins only once all servers have moved.
+        if self.backend().has_joined_raft() {
+            return Ok(());
+        }
+        let members = self.membership.members();
+        let is_in_gossip = |name: &str| members.named(name).is_some_and(Member::is_active);
+        let Some(name) = lost.iter().find(|name| is_in_gossip(name) && self.has_lost(name)) else {
+            return Ok(());
+        };
+        let text =
+            format!("`{name}` doesn't respond on Raft, but gossip has heard from it, so it may run on NATS");
+        let help = "repeat `disruptor cluster migrate`, or stop that server, and repeat this once `disruptor \
+                    cluster members` shows it as down";
+        Err(Refusal::Conflict(Problem::new(text).help(help)))
     }
 
     /// Recovers from the loss of a majority: each pipeline without a leader continues from its best replica

@@ -24,8 +24,20 @@ fn is_of_latest_generation(replica: &Standing, all: &[Standing]) -> bool {
     has_forgotten_generation && is_first_generation
 }
 
+/// Whether the group has been on NATS, and none of these replicas has any event from Raft.
+fn is_migrating(all: &[Standing]) -> bool {
+    let is_from_nats = |it: &Standing| matches!(it.past, Past::Nats(_));
+    let has_log = all.iter().any(|it| it.lineage().is_some() || it.last.is_some());
+    let has_other_events = all.iter().any(|it| !is_from_nats(it) && it.end > 0);
+    all.iter().any(is_from_nats) && !has_log && !has_other_events
+}
+
 /// Returns the replica that has lost the least, among those of the latest generation.
 pub(crate) fn best_survivor(all: &[Standing]) -> Option<&Standing> {
+    if is_migrating(all) {
+        // The longest replica may be a deposed leader, whose last events were never committed.
+        return all.iter().max_by_key(|it| it.past);
+    }
     let candidates = || all.iter().filter(|it| is_of_latest_generation(it, all));
     let max_committed = candidates().map(|it| it.committed).max()?;
     candidates().max_by_key(|it| {

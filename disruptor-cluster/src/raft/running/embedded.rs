@@ -233,6 +233,10 @@ impl Embedded {
         *lock(&self.node().relay) = Some(relay);
     }
 
+    pub(crate) fn has_joined(&self) -> bool {
+        self.node().cluster_id().is_some()
+    }
+
     pub(crate) fn is_connected(&self, node: &str) -> bool {
         self.node().endpoint.peers.named(node).is_some()
     }

@@ -417,14 +417,23 @@ impl Node {
         Ok(())
     }
 
-    /// Recovers each of this node's groups that survives, all at once, and returns those that needed a new
-    /// history. If a group fails, the others still finish, and the first error is returned.
+    /// Recovers each of this node's groups that survives, and returns those that needed a new history. If a
+    /// group fails, the others still finish, and the first error is returned.
     pub(crate) async fn recover(&self, lost: Option<&[String]>) -> io::Result<Vec<Recovered>> {
         let (lost, survivors) = self.divide(lost).await;
         let groups = self.surviving_groups(&survivors).await?;
         let mut sites: Vec<_> = lock(&self.sites).values().filter_map(Weak::upgrade).collect();
         sites.retain(|site| groups.contains(&site.key));
-        let results = join_all(sites.iter().map(|site| self.recover_group(site, &lost, &survivors))).await;
+        let mut results = Vec::new();
+        // A pipeline's history names its cluster. If the list has no history, as in a migration from NATS,
+        // only the list's recovery gives the cluster an id.
+        if self.cluster_id().is_none()
+            && let Some(index) = sites.iter().position(|site| site.key == Key::REGISTRY)
+        {
+            let list = sites.remove(index);
+            results.push(self.recover_group(&list, &lost, &survivors).await);
+        }
+        results.extend(join_all(sites.iter().map(|site| self.recover_group(site, &lost, &survivors))).await);
         results.into_iter().filter_map(Result::transpose).collect()
     }
 }

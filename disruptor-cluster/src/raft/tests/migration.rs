@@ -112,3 +112,20 @@ fn an_operator_chooses_if_most_replicas_have_lost_their_rank_or_have_diverged() 
         }
     });
 }
+
+#[test]
+fn a_recovery_during_a_migration_prefers_acknowledged_events_to_more_events() {
+    simulate(0..1, async |servers| {
+        let Disks { deposed, standby, .. } = disks_from_nats(servers).await;
+        servers.start("a", &PEERS, deposed);
+        servers.start("b", &PEERS, standby);
+        servers.rest(FOUNDING_TIME).await;
+        let node = servers.running["a"].node.clone();
+        node.recover(Some(&["c".to_owned()])).await.expect("recovered at the first attempt");
+        servers.rest(FOUNDING_TIME).await;
+        assert_eq!(servers.events("a"), ACKNOWLEDGED);
+
+        let empty = servers.empty_disk();
+        servers.start("c", &PEERS, empty);
+    });
+}
