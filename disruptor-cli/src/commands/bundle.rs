@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use clap::Args;
+use disruptor_client::api::PipelineStatus;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use serde::Serialize;
@@ -104,10 +105,12 @@ impl Bundle {
         add("versions.json", "the versions of the CLI, the server and the OS", pretty(&versions));
         let asked = |value: Result<Value, disruptor_client::Error>| pretty(&value?);
         add("health.json", "which pipelines accept events", asked(client.health().map(|it| json!(it))));
-        let pipelines = client.pipelines().and_then(|all| {
-            let details = all.iter().map(|status| client.pipeline(&status.name).get());
-            Ok(json!(details.collect::<Result<Vec<_>, _>>()?))
-        });
+        let describe = |status: &PipelineStatus| match client.pipeline(&status.name).get() {
+            Ok(details) => json!(details),
+            // A closed replica has no details, and must not cost those of the other pipelines.
+            Err(error) => json!({"status": status, "error": error.to_string()}),
+        };
+        let pipelines = client.pipelines().map(|all| all.iter().map(describe).collect());
         add("pipelines.json", "definitions without secrets, and the state of each stage", asked(pipelines));
         add(
             "metrics.txt",

@@ -1,5 +1,6 @@
 //! Creating, watching and deleting pipelines.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,6 +25,7 @@ use super::lookup::{find, find_led};
 use super::ownership::{check_deletion, check_switch};
 use super::problem::{ApiError, OtherResponses, json};
 use crate::app::App;
+use crate::observe::closed_status;
 use crate::pipeline::Pipeline;
 use crate::pipelines::{Created, Hosted};
 
@@ -179,8 +181,19 @@ pub(super) async fn create(
 pub(super) async fn list(State(app): State<Shared>, access: Access) -> Response {
     app.pipelines.opened().await;
     let outages = app.outages();
-    let visible = app.pipelines.list().into_iter().filter(|it| access.allows(&app, &it.pipeline.spec().name));
-    let list: Vec<_> = visible.map(|it| outages.apply(it.pipeline.report())).collect();
+    let mut by_name = BTreeMap::new();
+    // A closed replica is still a pipeline, so it is listed too, with its outage.
+    let replicas = app.cluster.as_ref().map(|cluster| cluster.statuses()).unwrap_or_default();
+    for name in replicas.into_keys().filter(|name| access.allows(&app, name)) {
+        by_name.insert(name.clone(), closed_status(name));
+    }
+    for hosted in app.pipelines.list() {
+        let name = &hosted.pipeline.spec().name;
+        if access.allows(&app, name) {
+            by_name.insert(name.clone(), hosted.pipeline.report());
+        }
+    }
+    let list: Vec<_> = by_name.into_values().map(|status| outages.apply(status)).collect();
     json(StatusCode::OK, &list)
 }
 

@@ -158,7 +158,7 @@ impl Observer {
         for name in self.pipelines.failures().into_keys().filter(|name| is_wanted(name)) {
             let is_sampled = samples.iter().any(|sample| sample.status.name == name);
             if !is_sampled {
-                samples.push(closed_sample(name));
+                samples.push(Sample { is_closed: true, ..Sample::new(closed_status(name)) });
             }
         }
         for sample in &mut samples {
@@ -258,11 +258,10 @@ impl Observer {
     }
 }
 
-/// Returns the sample of a pipeline that isn't open. Its state is `Running` until an outage replaces that.
+/// Returns the status of a pipeline that isn't open. Its state is `Running` until an outage replaces that.
 /// Without an outage, the pipeline is just a replica that is closed for a handover.
-fn closed_sample(name: String) -> Sample {
-    let status = build!(PipelineStatus { name, state: PipelineState::Running });
-    Sample { is_closed: true, ..Sample::new(status) }
+pub(crate) fn closed_status(name: String) -> PipelineStatus {
+    build!(PipelineStatus { name, state: PipelineState::Running })
 }
 
 /// Returns what the cluster knows: its problems, and which pipelines other servers lead.
