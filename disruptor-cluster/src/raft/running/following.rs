@@ -48,12 +48,17 @@ impl Replica {
         if self.history().is_some() {
             return Ok(());
         }
-        let has_events = self.machine.stream.committed() > 0;
+        // A recovery may have dropped events that this replica has acknowledged, and has only in its former
+        // log. The application may have stored results of them, such as a service's outputs. Within one
+        // history, such events are either the leader's too, or were never committed.
+        let follows_recovery = history.generation > 0 && self.past.history() != Some(history);
+        let salvaged = if follows_recovery { self.salvaged } else { None };
+        let has_events = self.machine.stream.committed() > 0 || salvaged.is_some();
         // Even events that began in the leader's history must be compared. This replica may be a restored
         // copy of the group's only voter, and may have accepted other events since the restore.
         let can_join = !has_events || {
             let leaders_stream = self.origin(peer.member.disk, leader.history).await?;
-            leaders_stream.continues(&self.machine).await?
+            leaders_stream.continues(&self.machine, salvaged).await?
         };
         if !can_join {
             tracing::debug!(group = self.key.name, "the leader's events don't continue this stream");

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use disruptor_engine::Sequence;
 use disruptor_engine::replica::{Batch, ConsumerFiles};
+use sha2::{Digest, Sha256};
 
 use super::site::{Site, log_name};
 use super::wal::{self, Record};
@@ -25,6 +26,14 @@ pub(crate) struct SalvagedEnd {
     /// The entry with the last event.
     pub(crate) last: Id,
     pub(crate) next: Sequence,
+    /// The last event's SHA-256, by which it is compared with another history's.
+    digest: [u8; 32],
+}
+
+impl SalvagedEnd {
+    pub(crate) fn is_last_event(&self, event: &[u8]) -> bool {
+        self.digest[..] == Sha256::digest(event)[..]
+    }
 }
 
 impl Site {
@@ -101,17 +110,19 @@ fn remaining_entries(records: Vec<Record>) -> Vec<StoredEntry> {
 /// Records may be missing, so the result ends at the first gap in the events.
 fn continuation(records: Vec<Record>, mut next: Sequence) -> Option<Salvaged> {
     let mut batches = Vec::new();
-    let mut end = None;
+    let mut last_entry = None;
     for StoredEntry { id, content } in remaining_entries(records) {
         if let Content::Change(Change::Events(Events(batch))) = content
             && (batch.first()..batch.end()).contains(&next)
         {
             next = batch.end();
-            end = Some(SalvagedEnd { last: id, next });
+            last_entry = Some(id);
             batches.push(batch);
         }
     }
-    end.map(|end| Salvaged { batches, end })
+    let last_event = batches.last()?.get(next - 1)?;
+    let end = SalvagedEnd { last: last_entry?, next, digest: Sha256::digest(last_event).into() };
+    Some(Salvaged { batches, end })
 }
 
 #[cfg(test)]

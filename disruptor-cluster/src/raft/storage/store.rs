@@ -290,7 +290,7 @@ impl Site {
     /// need its vote. If this is interrupted after the old stream has moved, the next opening finishes it.
     fn restart(&self, first: Sequence, report: &mut dyn FnMut(Line)) -> io::Result<()> {
         let stored = self.checkpoint()?;
-        let was_blank = is_blank(&self.open_stream()?);
+        let was_blank = self.has_nothing_to_keep(stored.replica)?;
         // Whatever needs space comes before the old stream moves, so that a full disk doesn't cost the vote.
         self.prepare_next(first, &stored)?;
         if was_blank {
@@ -301,6 +301,12 @@ impl Site {
         let reason = "the leader's events don't follow on from this replica's events";
         let aside = self.set_aside(reason, report)?;
         self.move_next_into_place(&aside, stored.replica)
+    }
+
+    /// Whether the stream is blank, and the logs of other ids than `replica` have no events for it.
+    fn has_nothing_to_keep(&self, replica: ReplicaId) -> io::Result<bool> {
+        let stream = self.open_stream()?;
+        Ok(is_blank(&stream) && self.salvage_logs(replica, stream.committed())?.is_none())
     }
 
     /// Creates the empty replica of a restart in `raft/next`, and removes its files again if that fails.
@@ -334,15 +340,20 @@ impl Site {
         // Make the old stream's move durable first, so that a crash can't bring it back without its log.
         files::sync_parent(&aside)?;
         self.move_next_into_place(&aside, replica)?;
-        self.report_finished_restart(&aside, report)
+        self.report_finished_restart(&aside, replica, report)
     }
 
     /// Reports that an interrupted restart is finished, and removes the old stream in `aside` if it has
     /// nothing worth keeping.
-    fn report_finished_restart(&self, aside: &Path, report: &mut dyn FnMut(Line)) -> io::Result<()> {
+    fn report_finished_restart(
+        &self,
+        aside: &Path,
+        replica: ReplicaId,
+        report: &mut dyn FnMut(Line),
+    ) -> io::Result<()> {
         let finished = "finished an interrupted replacement of this server's replica";
         // A stream that doesn't open may have events.
-        let was_blank = self.at(aside.to_owned()).open_stream().is_ok_and(|old| is_blank(&old));
+        let was_blank = self.at(aside.to_owned()).has_nothing_to_keep(replica).unwrap_or(false);
         if was_blank {
             report(Line::Change(finished.to_owned()));
             return fs::remove_dir_all(aside);

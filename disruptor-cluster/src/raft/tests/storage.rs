@@ -174,6 +174,16 @@ fn write_former_log(site: &Site) -> PathBuf {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_restart_keeps_events_that_only_a_former_log_has() {
+    let node = TestNode::start();
+    let site = node.site("stream");
+    write_former_log(&site);
+    site.open(Repair::Restart(0), &mut drop).expect("restarted").close(|| ());
+    let [aside] = &moved_aside(&site.directory)[..] else { panic!("the replica isn't moved aside") };
+    assert!(aside.join("raft").join(log_name(0)).exists());
+}
+
+#[tokio::test(start_paused = true)]
 async fn only_damage_makes_a_former_log_count_as_lost() {
     let node = TestNode::start();
     let site = node.site("stream");

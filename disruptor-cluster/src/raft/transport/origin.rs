@@ -23,6 +23,7 @@ use crate::raft::formats::message::{Call, Consumers, Fetch, Reply, Request};
 use crate::raft::formats::types::{Events, History, Key};
 use crate::raft::storage::catch_up::PAGE_BYTES;
 use crate::raft::storage::machine::{CopyStream, Machine, Shared};
+use crate::raft::storage::salvage::SalvagedEnd;
 use crate::raft::storage::wal::closed;
 
 /// A limit of bytes with which a read returns as few events as it can.
@@ -99,18 +100,41 @@ impl Origin {
         self.fetch(machine, Fetch::Events(0, FEWEST_BYTES), start_of_page).await
     }
 
-    /// Whether the leader's stream continues this replica's, so that the replica can keep its events.
-    pub(crate) async fn continues(&self, machine: &Machine) -> io::Result<bool> {
-        let last = machine.stream.committed() - 1;
+    /// Whether the leader's stream continues this replica's, so that the replica can keep its events. If
+    /// `salvaged` is given, the leader must also have those events of a former log.
+    pub(crate) async fn continues(
+        &self,
+        machine: &Machine,
+        salvaged: Option<SalvagedEnd>,
+    ) -> io::Result<bool> {
         // Wait until the leader has applied all committed events, which a new leader may not have done yet.
         decode_reply(&self.call(Call::ReadIndex).await?)?;
+        if let Some(salvaged) = salvaged
+            && !self.has_salvaged_events(machine, salvaged).await?
+        {
+            return Ok(false);
+        }
+        let end = machine.stream.committed();
+        if end == 0 {
+            return Ok(true);
+        }
         // A copy only appends, so it couldn't add older events in front of this replica's.
         if self.has_older_events(machine).await? {
             return Ok(false);
         }
         // Each event includes its time, so streams that have diverged never match again. Comparing the last
         // event is therefore enough.
-        self.has_same_event(machine, last).await
+        self.has_same_event(machine, end - 1).await
+    }
+
+    /// Whether the leader has the last of the events that were salvaged from this replica's former log.
+    async fn has_salvaged_events(&self, machine: &Machine, salvaged: SalvagedEnd) -> io::Result<bool> {
+        let last = salvaged.next - 1;
+        let compare = move |_: &Shared, reply| {
+            let Reply::Events(Events(theirs), _) = reply else { return Err(unexpected()) };
+            Ok(theirs.get(last).is_some_and(|event| salvaged.is_last_event(event)))
+        };
+        self.fetch(machine, Fetch::Events(last, FEWEST_BYTES), compare).await
     }
 
     /// Whether the leader still has old events that this replica lacks. While the two were apart, this
