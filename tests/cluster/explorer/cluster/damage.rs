@@ -71,6 +71,16 @@ impl Server {
 }
 
 impl Cluster {
+    /// Whether a text names a damaged file that the cluster must repair by itself.
+    pub(super) fn names_healing_damage(&self, text: &str) -> bool {
+        self.members().iter().any(|server| match &*server.defect.borrow() {
+            Some(Defect::Damage(damaged)) => {
+                damaged.heals && damaged.files.iter().any(|it| text.contains(it))
+            }
+            Some(Defect::OwnLoopback) | None => false,
+        })
+    }
+
     /// Whether the cluster must survive the loss of this server's data.
     pub(super) fn may_impair(&self, server: &Server) -> bool {
         let members = self.members();

@@ -111,6 +111,20 @@ impl Cluster {
         }
     }
 
+    /// Cuts all links between `servers` and those of `others` that aren't among them, until the faults end.
+    pub(super) fn cut_off(&self, servers: &[&'static Server], others: &[&'static Server]) {
+        self.is_whole.set(false);
+        self.note_peers();
+        let mut conditions = self.machines.network.conditions.borrow_mut();
+        let (effect, end) = (Effect::Cut, Duration::MAX);
+        for server in servers {
+            for other in others.iter().filter(|other| !servers.contains(other)) {
+                conditions.push(Condition { from: server.host, to: other.host, effect, end });
+                conditions.push(Condition { from: other.host, to: server.host, effect, end });
+            }
+        }
+    }
+
     pub(super) fn resolves_names(&self, server: &Server) -> bool {
         fs::read_to_string(server.host.path("/etc/hosts")).is_ok_and(|names| names.contains(".test"))
     }

@@ -4,16 +4,12 @@
 
 use serde_json::{Value, json};
 
-use super::damage::Defect;
 use super::server::{Build, DATA, PEER_PORT, Server};
 use super::{Cluster, Skipped};
 use crate::tracer::Image;
 
 const CLIENT_PORT: u16 = 4_222;
 const ROUTE_PORT: u16 = 6_222;
-
-/// A pipeline with at least so many voters drops a silent one only if as many remain.
-const QUORUM_VOTERS: usize = 3;
 
 /// What a server advises if JetStream doesn't work.
 const EMPTYING_ADVICE: &str = "empty the stores of all NATS servers";
@@ -109,40 +105,5 @@ impl Cluster {
         }
         self.tell("  a server says to empty the stores of NATS, so the operator does");
         self.wipe_nats(&self.nats_servers()).is_ok()
-    }
-
-    pub(super) async fn migrate(&'static self, server: &Server) -> Result<(), Skipped> {
-        if !self.is_on_nats() || !self.is_replicated.get() {
-            return Err("it is no cluster on NATS");
-        }
-        self.update_unsettled(|it| it.members = true);
-        let ran =
-            self.insist("cluster migrate", async || self.command(server, "cluster migrate").await).await;
-        self.nats_servers.take().into_iter().for_each(Server::kill);
-        self.kill_left_behind(&ran.output);
-        // The command prints addresses as peers, but later starts use names, which must be right by then.
-        for member in self.members() {
-            member.defect.borrow_mut().take_if(|defect| matches!(defect, Defect::OwnLoopback));
-        }
-        self.write_host_names();
-        self.settle().await;
-        Ok(())
-    }
-
-    /// The manual says to migrate only while all servers are alive, because one that has lost its vote stays
-    /// on NATS until it starts with peers. So this kills the servers that the command's `output` doesn't name
-    /// as peers, unless they can't have lost their votes.
-    fn kill_left_behind(&self, output: &str) {
-        let members = self.members();
-        let is_named = |server: &Server| output.contains(&format!("{server}="));
-        let named = members.iter().filter(|server| is_named(server)).count();
-        if named < QUORUM_VOTERS && members.len() >= QUORUM_VOTERS {
-            return;
-        }
-        for server in members {
-            if !is_named(server) {
-                server.kill();
-            }
-        }
     }
 }

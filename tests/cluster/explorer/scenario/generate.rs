@@ -93,10 +93,10 @@ const ACTIONS: &[Kind] = &[
     kind(4, Needs::Cluster, &["add {one}", "leave {one}", "leave {one},{one}", "remove {one}"]),
     kind(3, Needs::Cluster, &["replace {one} {|--dead}"]),
     kind(2, Needs::Cluster, &["rename {one}", "move {one}"]),
-    kind(3, Needs::Cluster, &["recover {one},{one} {||--damaged|--resolve}"]),
+    kind(3, Needs::Cluster, &["recover {one},{one} {||--damaged|--resolve} {|--comeback}"]),
     kind(1, Needs::Cluster, &["rotate-secret"]),
     kind(20, Needs::Nats, &["wipe-nats {nats|nats|x|y}"]),
-    kind(20, Needs::Nats, &["migrate {one}"]),
+    kind(20, Needs::Nats, &["migrate {one} {|--deposed} {||--restart|--halfway|--lost}"]),
     kind(0, Needs::Release, &["upgrade {one}", "upgrade {one}", "roll-back {one}"]),
 ];
 

@@ -307,6 +307,9 @@ pub(crate) enum Action {
         /// It is the only survivor, and a bit has flipped in its files of Raft
         #[arg(long)]
         damaged: bool,
+        /// On Raft, a lost server has events that the survivors lack, and comes back with them afterwards
+        #[arg(long)]
+        comeback: bool,
     },
     /// Restart nats-servers with empty disks
     WipeNats {
@@ -315,6 +318,8 @@ pub(crate) enum Action {
     /// Move the cluster from NATS to Raft
     Migrate {
         server: Who,
+        #[command(flatten)]
+        options: MigrationOptions,
     },
     /// Change the secret, in three rolling restarts
     RotateSecret,
@@ -418,6 +423,22 @@ pub(crate) struct BackupOptions {
     /// Damage a file of the last backup, and copy everything again
     #[arg(long)]
     pub(crate) full: bool,
+}
+
+#[derive(Clone, Copy, Args)]
+pub(crate) struct MigrationOptions {
+    /// First cut the leader off from NATS, so that its last events are never committed
+    #[arg(long)]
+    pub(crate) deposed: bool,
+    /// Restart all servers with peers, instead of running the command
+    #[arg(long, group = "way")]
+    pub(crate) restart: bool,
+    /// First move only this server, and run `cluster recover` against it, which must refuse
+    #[arg(long, group = "way")]
+    pub(crate) halfway: bool,
+    /// Lose this server for good once the others have moved, and run `cluster recover`
+    #[arg(long, group = "way")]
+    pub(crate) lost: bool,
 }
 
 #[derive(Clone, Args)]

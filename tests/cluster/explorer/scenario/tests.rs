@@ -7,7 +7,7 @@ use super::{Action, Scenario, Setup, generate, shrink};
 #[test]
 fn seeds_draw_every_step_and_every_option() {
     let mut words = BTreeSet::new();
-    for seed in 0..400 {
+    for seed in 0..1000 {
         let text = generate(seed, &["ledger".to_owned()], seed % 10 == 0).to_string();
         words.extend(text.split_whitespace().map(|word| word.trim_start_matches("--").to_owned()));
     }

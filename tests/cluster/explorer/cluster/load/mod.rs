@@ -151,6 +151,15 @@ impl Cluster {
         self.publish(server, 0).await
     }
 
+    /// Writes to each pipeline through this server, and repeats that while a failover may be under way. A
+    /// failure is no finding, because other faults may prevent the write.
+    pub(super) async fn wait_for_write(&self, server: &'static Server) {
+        let deadline = now() + RETRY_TIME;
+        while self.probe(Some(server)).await.is_err() && now() < deadline {
+            sleep(MAX_RETRY_PAUSE).await;
+        }
+    }
+
     pub(super) async fn burst(&self, requests: u32, padding: u32) {
         for done in 0..requests {
             if let Err(response) = self.write(None, padding).await {

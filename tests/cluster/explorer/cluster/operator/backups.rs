@@ -68,8 +68,9 @@ impl Cluster {
             self.damage_backup(server).await;
         }
         let mut ran = self.routine_command(server, &line).await;
-        if !ran.is_ok() && options.full {
-            // Any other backup would share the damaged file.
+        // After `--full`, any other backup would share the backup's damaged file. And a replica must repair
+        // the damage that a backup has met, without waiting for its next scrub.
+        if !ran.is_ok() && (options.full || self.names_healing_damage(&ran.output)) {
             ran = self.insist(&line, async || self.command(server, &line).await).await;
         }
         if !ran.is_ok() {

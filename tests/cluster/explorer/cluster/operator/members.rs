@@ -23,12 +23,13 @@ const NOT_FOUND: i32 = 5;
 pub(super) const START_TIME: Duration = Duration::from_secs(1);
 
 /// After this time without a majority, the servers raise their alert.
-const ALERT_TIME: Duration = Duration::from_secs(4);
+pub(super) const ALERT_TIME: Duration = Duration::from_secs(4);
 
 #[derive(Clone, Copy)]
 pub(super) struct Recovery {
     pub(super) resolves: bool,
     pub(super) is_damaged: bool,
+    pub(super) has_comeback: bool,
 }
 
 /// In this time, a healthy disk syncs all that a server has queued.
@@ -236,7 +237,7 @@ impl Cluster {
     pub(super) async fn recover(
         &'static self,
         mut survivors: Vec<&'static Server>,
-        Recovery { resolves, is_damaged }: Recovery,
+        Recovery { resolves, is_damaged, has_comeback }: Recovery,
     ) -> Result<(), Skipped> {
         let members = self.members();
         survivors.retain(|server| members.contains(server));
@@ -251,10 +252,19 @@ impl Cluster {
         self.model.borrow_mut().is_suspended = true;
         self.update_unsettled(|it| it.members = true);
         let lost: Vec<_> = members.into_iter().filter(|server| !survivors.contains(server)).collect();
+        // Only one comes back, because two could form a majority of their own. The last release would keep
+        // the outputs of dropped calls.
+        let comes_back = has_comeback && !self.is_on_nats() && !self.has_release;
+        if comes_back {
+            self.write_without(&survivors, lost[0]).await;
+        }
         for server in &lost {
-            self.replace_data(server, &Image::empty_directory());
-            server.forgotten.take();
-            server.is_held.set(true);
+            if comes_back && *server == lost[0] {
+                server.kill();
+                server.is_held.set(true);
+            } else {
+                self.lose_for_good(server);
+            }
         }
         let chosen = survivors[0];
         let resolves = resolves || self.is_on_nats();
@@ -295,8 +305,24 @@ impl Cluster {
         Ok(())
     }
 
+    /// Empties a server's disk, and keeps the server off until the caller releases it.
+    pub(super) fn lose_for_good(&self, server: &Server) {
+        self.replace_data(server, &Image::empty_directory());
+        server.forgotten.take();
+        server.is_held.set(true);
+    }
+
+    /// Cuts the `absent` servers off, and writes through another one. It returns before that server's next
+    /// checkpoint is likely, so that only its Raft log has the events.
+    async fn write_without(&'static self, absent: &[&'static Server], server: &'static Server) {
+        self.cut_off(absent, &self.members());
+        self.wait_for_write(server).await;
+        // A standby applies the events, and writes its outputs, a moment after the leader has replied.
+        sleep(SYNC_TIME).await;
+    }
+
     /// The manual says to start every survivor. A fault that interrupts the recovery may still hold one up.
-    async fn start_survivors(&'static self, survivors: &[&'static Server]) {
+    pub(super) async fn start_survivors(&'static self, survivors: &[&'static Server]) {
         self.machines.network.conditions.take();
         for server in survivors {
             server.set_disk(DiskState::Healthy);
@@ -328,7 +354,7 @@ impl Cluster {
     }
 
     /// A recovery that has changed nothing counts as failed, whatever its exit code.
-    async fn run_recover(&self, server: &Server, survivors: &[&Server]) -> Ran {
+    pub(super) async fn run_recover(&self, server: &Server, survivors: &[&Server]) -> Ran {
         let disturbed_at = server.disturbed_at.get();
         let mut line = "cluster recover --yes".to_owned();
         // By default, a survivor that a fault silences for long would count as lost.

@@ -5,6 +5,7 @@ mod configuration;
 mod definitions;
 mod divergence;
 mod members;
+mod migration;
 mod services;
 
 use std::time::Duration;
@@ -138,12 +139,12 @@ impl Cluster {
             Action::Replace { server, dead } => self.replace(self.one(&server)?, dead).await?,
             Action::Rename { server } => self.rename(self.one(&server)?).await?,
             Action::Move { server } => self.move_to_new_address(self.one(&server)?).await?,
-            Action::Recover { survivors, resolve, damaged } => {
-                self.recover(self.choose(&survivors), Recovery { resolves: resolve, is_damaged: damaged })
-                    .await?;
+            Action::Recover { survivors, resolve, damaged, comeback } => {
+                let recovery = Recovery { resolves: resolve, is_damaged: damaged, has_comeback: comeback };
+                self.recover(self.choose(&survivors), recovery).await?;
             }
             Action::WipeNats { servers } => self.wipe_nats(&self.choose(&servers))?,
-            Action::Migrate { server } => self.migrate(self.one(&server)?).await?,
+            Action::Migrate { server, options } => self.migrate(self.one(&server)?, options).await?,
             Action::RotateSecret => self.rotate_secret().await?,
             Action::Upgrade { server } => self.switch_build(self.one(&server)?, Build::Tested).await?,
             Action::RollBack { server } => self.switch_build(self.one(&server)?, Build::Release).await?,
@@ -154,7 +155,9 @@ impl Cluster {
     /// Runs a command that must succeed if the cluster is whole.
     async fn routine_command(&self, server: &Server, line: &str) -> Ran {
         let ran = self.command(server, line).await;
-        let may_fail = !self.is_whole.get() || server.defect.borrow().is_some();
+        // A forwarded request can be the first to read a leader's damaged file.
+        let has_met_damage = self.names_healing_damage(&ran.output);
+        let may_fail = !self.is_whole.get() || server.defect.borrow().is_some() || has_met_damage;
         self.note(check!(ran.is_ok() || may_fail, CommandFailed, "`{line}` against {server} has {ran}"));
         ran
     }
