@@ -187,7 +187,7 @@ impl Cluster {
         lock(&self.replicas).contains_key(name)
     }
 
-    fn replica_names(&self) -> Vec<String> {
+    pub(crate) fn replica_names(&self) -> Vec<String> {
         lock(&self.replicas).keys().cloned().collect()
     }
 

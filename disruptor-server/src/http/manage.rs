@@ -183,8 +183,8 @@ pub(super) async fn list(State(app): State<Shared>, access: Access) -> Response 
     let outages = app.outages();
     let mut by_name = BTreeMap::new();
     // A closed replica is still a pipeline, so it is listed too, with its outage.
-    let replicas = app.cluster.as_ref().map(|cluster| cluster.statuses()).unwrap_or_default();
-    for name in replicas.into_keys().filter(|name| access.allows(&app, name)) {
+    let replicas = app.cluster.as_ref().map(|cluster| cluster.replica_names()).unwrap_or_default();
+    for name in replicas.into_iter().filter(|name| access.allows(&app, name)) {
         by_name.insert(name.clone(), closed_status(name));
     }
     for hosted in app.pipelines.list() {

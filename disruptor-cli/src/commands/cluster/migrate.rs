@@ -74,8 +74,9 @@ fn wait_for_leaders(client: &Client) -> Result<(), CommandError> {
         } else if since.elapsed() >= LEADER_TIMEOUT {
             let text =
                 format!("all servers have moved to Raft, but `{}` still waits: {reason}", cluster.node);
-            return Err(CommandError::new(Code::Failed, text)
-                .help("check that the servers reach each other's gossip port by TCP"));
+            return Err(CommandError::new(Code::Failed, text).help(
+                "if a server doesn't respond, check that the servers reach each other's gossip port by TCP",
+            ));
         }
         thread::sleep(POLL_INTERVAL);
     }

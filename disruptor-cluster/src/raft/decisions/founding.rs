@@ -70,24 +70,13 @@ fn best_replica<'a>(key: &Key, own: &'a Standing, others: &'a [Standing]) -> &'a
     all.max_by_key(|it| (it.past, it.committed, key.rank(it.member.disk))).unwrap_or(own)
 }
 
-/// Whether a replica from NATS that doesn't know its rank may have acknowledged events that `best` lacks. It
-/// can't if a majority of the `nodes` know their ranks, because one of those has each acknowledged event.
+/// Whether a replica from NATS may have acknowledged events that `best` lacks. It can't if a majority of the
+/// `nodes` have their ranks, because one of those has each acknowledged event.
 fn may_lack_events_from_nats(best: &Standing, own: &Standing, others: &[Standing], nodes: usize) -> bool {
-    // A replica that has been on Raft has a history, which has settled this.
-    if !matches!(best.past, Past::Nats(_)) {
-        return false;
-    }
-    let mut ranked = 0;
-    let mut has_unranked_rival = false;
-    for replica in others.iter().chain([own]) {
-        let Past::Nats(rank) = replica.past else { continue };
-        if rank.is_known() {
-            ranked += 1;
-        } else if replica.replica != best.replica && replica.committed > 0 {
-            has_unranked_rival = true;
-        }
-    }
-    has_unranked_rival && ranked < majority(nodes)
+    let all = || others.iter().chain([own]);
+    let has_rank = |it: &&Standing| matches!(it.past, Past::Nats(rank) if rank.is_from_term());
+    let has_ranked_majority = all().filter(has_rank).count() >= majority(nodes);
+    !has_ranked_majority && all().any(|it| it.may_exceed_on_nats(best))
 }
 
 /// Returns how many nodes must respond before `best` may begin the log. That depends on where its events come
@@ -110,6 +99,31 @@ fn needed_responses(best: &Standing, census: Census) -> usize {
 mod tests {
     use super::*;
     use crate::raft::formats::types::History;
+    use crate::replication::checkpoint::NatsCheckpoint;
+    use crate::replication::checkpoint::term::Leader;
+
+    #[test]
+    fn a_replica_that_was_catching_up_on_nats_holds_up_no_founding_unless_it_is_longer() {
+        let census = Census {
+            all: 2,
+            needed: 2,
+            connected: 2,
+            named: 2,
+            expects_events: true,
+            waited: Duration::ZERO,
+        };
+        let replica = |replica, epoch, committed| {
+            let leader = Leader { epoch, node: String::new(), instance: 1, url: String::new(), next: 0 };
+            let checkpoint = NatsCheckpoint { leader: Some(leader), ..NatsCheckpoint::default() };
+            let rank = checkpoint.nats_rank().expect("it has had a leader").ending_at(committed);
+            Standing { replica, past: Past::Nats(rank), committed, ..Standing::default() }
+        };
+        let ranked = replica(1, 7, 100);
+        let step_beside =
+            |unranked_end| decide(&Key::REGISTRY, &ranked, &[replica(2, 0, unranked_end)], census);
+        assert_eq!(step_beside(100), Step::Alone);
+        assert_eq!(step_beside(101), Step::Undecidable);
+    }
 
     #[test]
     fn an_empty_group_needs_a_majority_and_one_with_a_past_needs_everyone() {

@@ -25,7 +25,7 @@ fn is_of_latest_generation(replica: &Standing, all: &[Standing]) -> bool {
 }
 
 /// Whether the group has been on NATS, and none of these replicas has any event from Raft.
-fn is_migrating(all: &[Standing]) -> bool {
+pub(crate) fn is_migrating(all: &[Standing]) -> bool {
     let is_from_nats = |it: &Standing| matches!(it.past, Past::Nats(_));
     let has_log = all.iter().any(|it| it.lineage().is_some() || it.last.is_some());
     let has_other_events = all.iter().any(|it| !is_from_nats(it) && it.end > 0);

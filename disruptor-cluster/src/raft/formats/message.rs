@@ -184,6 +184,15 @@ impl Standing {
         self.lineage().map(|history| history.generation)
     }
 
+    /// Whether this replica and the `best` one come from NATS, and this one may have acknowledged events that
+    /// the best one lacks.
+    pub(crate) fn may_exceed_on_nats(&self, best: &Self) -> bool {
+        match (self.past, best.past) {
+            (Past::Nats(own), Past::Nats(highest)) => self.replica != best.replica && own.may_exceed(highest),
+            _ => false,
+        }
+    }
+
     /// Whether the stream has contents that a new log must begin with. A replica that has lost its checkpoint
     /// still has its events, but no longer knows where they come from.
     pub(crate) fn has_past(&self) -> bool {

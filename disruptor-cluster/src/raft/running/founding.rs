@@ -19,6 +19,15 @@ use crate::raft::transport::link::lost;
 /// A node that could found a cluster alone first gives the nodes of an existing one time to dial it.
 const DIAL_TIME: Duration = Duration::from_secs(1);
 
+/// Returns the error for a group whose replicas come from NATS, if only an operator can choose among them.
+pub(super) fn undecidable(key: &Key) -> io::Error {
+    io::Error::other(format!(
+        "no replica is known to have all events from NATS, because the replicas have diverged, or some are \
+         damaged; run `disruptor cluster resolve {}` on the server whose events you want to keep",
+        key.name
+    ))
+}
+
 /// Returns the history with which this node founds the list of pipelines.
 ///
 /// A list that begins again after damage keeps its cluster id, if that is known. With another id, no new
@@ -97,7 +106,15 @@ impl Replica {
         others: &[Standing],
         waited: Duration,
     ) -> io::Result<()> {
-        node.refresh_list().await?;
+        if let Err(error) = node.refresh_list().await {
+            // The list of pipelines begins once all servers have moved to Raft.
+            let is_migrating = matches!(own.past, Past::Nats(_)) && node.cluster_id().is_none();
+            if !is_migrating {
+                return Err(error);
+            }
+            let fix = "if a server still runs on NATS, repeat `disruptor cluster migrate`";
+            return Err(io::Error::other(format!("{error}; {fix}")));
+        }
         if let Some(founding) = node.registry.founding(&self.key) {
             return self.begin(&founding, own, others).await;
         }
@@ -143,12 +160,7 @@ impl Replica {
                 return Err(io::Error::other(self.describe_lack(count, census, own, others)));
             }
             Step::Undecidable => {
-                return Err(io::Error::other(format!(
-                    "no replica is known to have all events from NATS, because the replicas have diverged, or \
-                     some have lost `replica.json`; run `disruptor cluster resolve {}` on the server whose \
-                     events you want to keep",
-                    self.key.name
-                )));
+                return Err(undecidable(&self.key));
             }
         };
         Ok(Some(founders.iter().map(|it| (it.replica, it.member.clone())).collect()))
@@ -168,14 +180,10 @@ impl Replica {
             );
         }
         let silent = self.names_without_response(own, others).join(", ");
-        let reason = self.endpoint.with_causes(format!(
+        self.endpoint.with_causes(format!(
             "it begins once {count} more of the servers {silent} respond, because one of them may have its \
              data"
-        ));
-        if matches!(own.past, Past::Nats(_)) {
-            return format!("{reason}; if they still run on NATS, repeat `disruptor cluster migrate`");
-        }
-        reason
+        ))
     }
 
     /// Returns the peers that the settings name, except for this node and `others`, which have responded.

@@ -17,9 +17,10 @@ use disruptor_engine::{Sequence, lock};
 use futures_util::future::{join_all, try_join_all};
 use tokio::time::{Instant, sleep, timeout};
 
+use super::founding::undecidable;
 use super::node::Node;
 use super::replica::{Following, Replica};
-use crate::raft::decisions::recovery::{best_survivor, is_led, longer_of_unknown_generation};
+use crate::raft::decisions::recovery::{best_survivor, is_led, is_migrating, longer_of_unknown_generation};
 use crate::raft::formats::message::{Call, Reply, Request, Standing};
 use crate::raft::formats::types::Key;
 use crate::raft::storage::site::{HEALING_TIME, Site};
@@ -91,6 +92,9 @@ fn check_choice(key: &Key, all: &[Standing], best: &Standing) -> io::Result<()> 
     // The list of pipelines needs no check, because the servers add their missing pipelines to it again.
     if *key == Key::REGISTRY {
         return Ok(());
+    }
+    if is_migrating(all) && all.iter().any(|it| it.may_exceed_on_nats(best)) {
+        return Err(undecidable(key));
     }
     let Some(longer) = longer_of_unknown_generation(all, best) else { return Ok(()) };
     Err(io::Error::other(format!(
@@ -407,7 +411,12 @@ impl Node {
             plan.has_closed = true;
             return Ok(());
         };
-        check_choice(key, &all, best)?;
+        // A refusal tells the operator to resolve the pipeline, which needs the cluster's id. In a migration,
+        // only a recovery of the list gives it one, so the plan must not keep that from running.
+        let must_recover_list_first = self.cluster_id().is_none() && is_migrating(&all);
+        if !must_recover_list_first {
+            check_choice(key, &all, best)?;
+        }
         plan.survivors.extend(all.iter().map(|it| Survivor {
             name: key.name.clone(),
             node: it.member.name.clone(),

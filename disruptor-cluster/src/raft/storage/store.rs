@@ -174,7 +174,7 @@ impl Site {
             return Ok(Past::Local);
         }
         let has_run_on_raft = !self.try_logs()?.is_empty();
-        Ok(if has_run_on_raft { Past::Nothing } else { Past::Nats(NatsRank::UNKNOWN) })
+        Ok(if has_run_on_raft { Past::Nothing } else { Past::Nats(NatsRank::LOST) })
     }
 
     /// Gives the replica a new id and an empty log. `reason` is `None` for a replica that is new.

@@ -129,3 +129,25 @@ fn a_recovery_during_a_migration_prefers_acknowledged_events_to_more_events() {
         servers.start("c", &PEERS, empty);
     });
 }
+
+#[test]
+fn a_recovery_during_a_migration_lets_an_operator_choose_if_a_survivor_has_lost_its_rank() {
+    simulate(0..1, async |servers| {
+        let Disks { deposed, standby, .. } = disks_from_nats(servers).await;
+        standby.remove(REPLICA_FILE);
+        servers.start("a", &PEERS, deposed);
+        servers.start("b", &PEERS, standby);
+        servers.rest(FOUNDING_TIME).await;
+        let node = servers.running["a"].node.clone();
+        let lost = ["c".to_owned()];
+        node.plan_recovery(Some(&lost)).await.expect("the list can be recovered");
+        let refusal = node.recover(Some(&lost)).await.expect_err("it can't choose").to_string();
+        assert!(refusal.contains("`disruptor cluster resolve orders`"), "{refusal}");
+
+        servers.running["b"].replication.ask_to_resolve();
+        servers.rest(FOUNDING_TIME).await;
+        assert_eq!(servers.events("a"), ACKNOWLEDGED);
+        let empty = servers.empty_disk();
+        servers.start("c", &PEERS, empty);
+    });
+}

@@ -36,12 +36,28 @@ pub(crate) struct NatsRank {
 }
 
 impl NatsRank {
-    /// The lowest rank, for a replica that can't tell how its events compare with those of the others.
-    pub(crate) const UNKNOWN: Self = Self { ballot: (0, 0), end: 0, was_leader: false, record: 0, epoch: 0 };
+    /// The rank of a replica that has lost `replica.json`, or has diverged. Any rank from a term outranks it.
+    /// No real replica has reached this `record`.
+    pub(crate) const LOST: Self =
+        Self { ballot: (0, 0), end: 0, was_leader: false, record: u64::MAX, epoch: 0 };
 
     /// Whether the replica has caught up with a term, and can still vouch for that.
-    pub(crate) fn is_known(self) -> bool {
-        self.ballot != Self::UNKNOWN.ballot
+    pub(crate) fn is_from_term(self) -> bool {
+        self.ballot != Self::LOST.ballot
+    }
+
+    /// Whether this replica may have acknowledged events that the replica with the `highest` rank lacks.
+    pub(crate) fn may_exceed(self, highest: Self) -> bool {
+        if self.is_from_term() {
+            return false;
+        }
+        let is_lost = self.record == Self::LOST.record;
+        if is_lost {
+            // It may have been in a later term, so even fewer events may be the right ones.
+            return self.end > 0;
+        }
+        // It is still catching up, or has given up its rank with some of its events.
+        self.end > highest.end
     }
 
     /// Adds the end of the replica's events, which only its journal knows.
@@ -133,7 +149,7 @@ impl NatsCheckpoint {
         let leader = self.leader.as_ref()?;
         if self.divergence.is_some() {
             // Two replicas have acknowledged different events, so the later term proves nothing.
-            return Some(NatsRank { epoch: leader.epoch, ..NatsRank::UNKNOWN });
+            return Some(NatsRank { epoch: leader.epoch, ..NatsRank::LOST });
         }
         let rank = self.rank();
         Some(NatsRank {

@@ -111,6 +111,12 @@ impl Cluster {
         self.end_faults();
         join_all(self.members().into_iter().map(|member| self.start_after_stop(member))).await;
         sleep(ALERT_TIME).await;
+        let view = self.get(server, "/api/v1/cluster").await.json();
+        let alive = view["members"].as_array().into_iter().flatten().filter(|it| it["state"] == "alive");
+        if alive.count() < self.members().len() {
+            return self
+                .tell(&format!("  {server} hasn't heard from all servers again, so no recovery is tried"));
+        }
         // Even a recovery that fails may have done a part of its work.
         for _ in 0..2 {
             let ran = self.command(server, "cluster recover --yes").await;
