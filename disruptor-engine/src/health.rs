@@ -1,5 +1,8 @@
 //! The rules that decide whether an agent or a stage is stuck, behind or failing. An engine's alert hook and
 //! the server's alerts share them, so they agree.
+//!
+//! A consumer's *backlog* is `Reading::waiting`: the events that it could handle now, because its upstream
+//! consumers have handled them. A *stall* is a time in which it has a backlog, but makes no progress.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -227,7 +230,8 @@ impl Tracker {
     /// Adds a reading. Call this every few seconds, or more often.
     pub fn record(&mut self, reading: Reading, now: Instant) {
         let before = self.last.reading;
-        // Time spent paused doesn't count. If a counter decreases, the consumer was replaced by a new one.
+        // Start over during and right after a pause, because time spent paused doesn't count. Also start over
+        // if a counter has decreased, which means that the consumer was replaced by a new one.
         let is_replaced = reading.errors < before.errors || reading.restarts < before.restarts;
         if reading.is_paused || before.is_paused || is_replaced {
             *self = Self::new(reading, now);
@@ -247,6 +251,7 @@ impl Tracker {
     /// Updates `stalled_since` for a new reading. Progress ends a stall, and waiting events begin one.
     fn track_stall(&mut self, reading: &Reading, now: Instant) {
         if reading.position != self.last.reading.position {
+            // The position has moved. End the stall, and reset what is tracked for each position.
             self.forget_errors_of_long_stall(reading, now);
             self.stalled_since = None;
             self.furthest = None;
@@ -263,8 +268,8 @@ impl Tracker {
         }
     }
 
-    /// If the stall that ends now was long, keeps the errors so far from counting toward their limit. The
-    /// failed retries were already reported as that stall.
+    /// Restarts the count of recent errors, if the stall that ends now was long. Its failed retries were
+    /// already reported as a stall, and must not be reported again as too many errors.
     fn forget_errors_of_long_stall(&mut self, reading: &Reading, now: Instant) {
         if self.stalled_since.is_some_and(|since| now - since >= LONG_STALL) {
             // What counts is the increase since the oldest sample, so this restarts the count at zero.
@@ -287,6 +292,7 @@ impl Tracker {
     #[must_use]
     pub fn violations(&self, limits: &AlertLimits) -> Vec<Violation> {
         let reading = self.last.reading;
+        // Restarts and errors are counted since the oldest sample, which is up to about a minute old.
         let first = self.samples[0].reading;
         if reading.is_halted {
             return vec![Violation { reason: AlertReason::Halted, is_critical: true, duration: None }];
@@ -298,6 +304,7 @@ impl Tracker {
         });
         let is_behind = match limits.lag {
             Some(max_lag) => reading.lag > max_lag,
+            // There is a trend only if the backlog has been too large for the last half minute.
             None => self.trend().is_some(),
         };
         let warnings = [

@@ -1,7 +1,8 @@
 //! The format of the notes that hold the ids of [`Options::keep_ids`](crate::Options::keep_ids).
 //!
-//! A note has an entry for each id, in the order of their events: the sequence (8 bytes), the length of the id
-//! (4), and the id. The id window is spread over several notes, so that a save rewrites only the newest ids.
+//! A note has an entry for each id, in the order of their events: the sequence (8 bytes), the length of the
+//! id (4), and the id. The *id window* is the number of recent events whose ids the stream remembers. These
+//! ids are spread over several notes, so that a save rewrites only the newest ids.
 
 use std::sync::Arc;
 
@@ -19,7 +20,8 @@ pub(crate) struct PlainId {
     pub(crate) id: Arc<str>,
 }
 
-/// Returns the name of the consumer that stores the note with this number.
+/// Returns the name of the note with this number. It is a consumer's name, because a note is stored as the
+/// snapshot of a named consumer.
 pub(crate) fn name(number: usize) -> String {
     format!("{NAME_PREFIX}{number}")
 }
@@ -28,9 +30,11 @@ pub(crate) fn is_id_note(consumer: &str) -> bool {
     consumer.starts_with(NAME_PREFIX)
 }
 
-/// Returns the number of the note for the id of this event.
+/// Returns the number of the note that holds the id of the event `sequence`. Each note takes a range of
+/// consecutive sequences, and after the last note, the first one is used again.
 pub(crate) fn number_of(sequence: Sequence, id_window: Sequence) -> usize {
-    // A window begins and ends within a range, so it needs one note more than its length alone would.
+    // A window usually begins in the middle of one range and ends in the middle of another. So it must fit
+    // into `NOTES - 1` ranges, or its newest ids would share a note with its oldest.
     let events_per_note = id_window / (NOTES as Sequence - 1) + 1;
     (sequence / events_per_note) as usize % NOTES
 }
@@ -46,7 +50,8 @@ pub(crate) fn encode<'a>(ids: impl IntoIterator<Item = &'a PlainId>) -> Vec<u8> 
     bytes
 }
 
-/// Returns the entries of a note, whose checksum has been checked.
+/// Returns the entries of a note. The note's checksum was checked when it was loaded, so this reports no
+/// damage, and just stops at the first entry that it can't parse.
 pub(crate) fn decode(mut bytes: &[u8]) -> Vec<PlainId> {
     let mut ids = Vec::new();
     while let Some(id) = take_entry(&mut bytes) {
@@ -64,7 +69,7 @@ fn take_entry(bytes: &mut &[u8]) -> Option<PlainId> {
     Some(PlainId { sequence: Sequence::from_le_bytes(*sequence), id: Arc::from(str::from_utf8(id).ok()?) })
 }
 
-/// Returns a note without the ids of the events from `end` on.
+/// Returns a copy of a note that has only the ids of the events below `end`.
 pub(crate) fn cut(note: &[u8], end: Sequence) -> Vec<u8> {
     encode(decode(note).iter().filter(|id| id.sequence < end))
 }

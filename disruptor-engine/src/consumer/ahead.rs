@@ -16,6 +16,8 @@ impl Consumer {
     pub fn read_ahead(&mut self) {
         assert!(self.named.is_none() && self.after.is_none() && self.key.is_none(), "it reads all events");
         self.reads_uncommitted = true;
+        // Take whole batches without checking each event. This consumer needn't wait for a commit or for an
+        // upstream consumer, and it has no position to store.
         self.takes_batches = true;
     }
 
@@ -26,11 +28,13 @@ impl Consumer {
         (self.core.signal.committed(), self.core.synced())
     }
 
-    /// Returns the committed calls whose outputs a leading service has checked; see
+    /// Returns the sequences of the committed calls whose outputs the service has checked on the leader, so
+    /// that the standbys needn't check them again; see
     /// [`WriteAhead::checked`](crate::replica::WriteAhead::checked). The range is empty if the stream has no
     /// write-ahead log.
     #[must_use]
     pub fn checked(&self) -> Range<Sequence> {
+        // Only a stream with a write-ahead log has `unwritten`.
         self.core.unwritten.as_ref().map_or(0..0, |unwritten| unwritten.checked())
     }
 
@@ -48,7 +52,9 @@ impl Consumer {
         wait: WaitStrategy,
         is_ready: impl Fn((Sequence, Sequence)) -> bool,
     ) -> bool {
+        // Ask the stream to sync new batches at once, and to keep them in memory for this consumer.
         self.go_live();
+        // `check` returns this function's result, or `None` to keep waiting.
         let check = || {
             // Relaxed: the flag guards no other data.
             let is_over = self.core.signal.has_ended() || self.stops.load(Ordering::Relaxed);

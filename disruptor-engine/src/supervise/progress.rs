@@ -106,8 +106,8 @@ impl Progress {
         }
     }
 
-    /// Records that a batch begins at `now`. Returns that time in nanoseconds after `started`, but at least
-    /// 1, because 0 means that no batch has begun.
+    /// Records that a batch begins at `now`. Returns that time in nanoseconds after `started`. The result is
+    /// at least 1, because 0 in `batch_began` means that no batch has begun.
     #[inline]
     pub(crate) fn begin_batch(&self, now: Instant) -> u64 {
         let now = ((now - self.started).as_nanos() as u64).max(1);
@@ -139,6 +139,7 @@ impl Progress {
     /// has filtered out or rejected (`withheld`).
     #[inline]
     pub(crate) fn add(&self, handled: u64, withheld: u64) {
+        // Only one thread writes the counters, so a load and a store suffice.
         self.handled.store(self.handled() + handled, Ordering::Relaxed);
         self.withheld.store(self.withheld.load(Ordering::Relaxed) + withheld, Ordering::Relaxed);
     }
@@ -172,7 +173,7 @@ impl Progress {
         lock(&self.life).is_starting
     }
 
-    /// Records this latency for a number of events.
+    /// Records that `events` events have each had this latency.
     pub fn measure(&self, latency: Duration, events: u64) {
         let mut latencies = lock(&self.latencies);
         latencies.all.record(latency, events);
@@ -195,6 +196,7 @@ impl Progress {
     pub(crate) fn fail(&self, reason: String, halts: bool) {
         self.end_batch();
         let mut life = lock(&self.life);
+        // A halted task is `Restarting` too, because it is retried until the operator has intervened.
         life.state = AgentState::Restarting;
         life.is_halted = halts;
         life.last_error = Some(reason);
@@ -240,6 +242,7 @@ impl Progress {
         self.status_in(stream.core())
     }
 
+    /// Like `status`. If the stream has no counts for this consumer, the position and the counts are 0.
     pub(crate) fn status_in(&self, stream: &StreamCore) -> Status {
         let (position, counts) =
             stream.consumers.get(&self.name).and_then(|it| it.counts()).unwrap_or_default();
@@ -248,6 +251,9 @@ impl Progress {
     }
 
     /// Returns the status for this position. `end` is the exclusive end of the log.
+    ///
+    /// `counts`, `outbox`, `dropped` and `thread` aren't known here, so they are left empty. A caller that
+    /// has them fills them in.
     pub(crate) fn status_at(&self, position: Sequence, end: Sequence) -> Status {
         let message = self.message();
         let handled = self.handled();

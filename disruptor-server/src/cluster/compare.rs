@@ -1,8 +1,11 @@
 //! Compares a replica's events with those of another server, by their checksums.
 //!
-//! Each voter asks the next one by name, so each event is read twice on each server. A request is
-//! [`wire::CHECKSUM`] and a [`Request`], and a response is that byte and an optional checksum, both encoded
-//! with `postcard`. Earlier releases respond with an error that begins with another byte.
+//! Each voter asks the voter that follows it in the order of their names. So a server reads each event twice:
+//! once for its own scrub, and once for the voter that asks it. An *epoch* is a number that rises whenever
+//! the leader changes.
+//!
+//! A request is [`wire::CHECKSUM`] and a [`Request`], and a response is that byte and an optional checksum,
+//! both encoded with `postcard`. Earlier releases respond with an error that begins with another byte.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -35,7 +38,7 @@ pub(crate) enum Verdict {
 pub(crate) struct Comparison<'a> {
     cluster: &'a Cluster,
     pipeline: &'a str,
-    /// The servers that would only delay the pass.
+    /// The servers that have failed to respond. Asking them again would only delay the pass.
     silent: BTreeSet<String>,
 }
 
@@ -96,7 +99,8 @@ impl<'a> Comparison<'a> {
         ))
     }
 
-    /// Returns the other voters by name: first those after this server's name, and then those before it.
+    /// Returns the other voters in the order in which to ask them: first the names after this server's, and
+    /// then those before it. For example, `b` asks `c` and then `a`. No two voters ask the same one first.
     fn other_voters(&self) -> Vec<String> {
         let own_name = self.cluster.node();
         let mut voters = self.cluster.details(self.pipeline).map(|it| it.voters).unwrap_or_default();
@@ -105,7 +109,8 @@ impl<'a> Comparison<'a> {
         voters
     }
 
-    /// Returns a server's checksum, if it gives one. A server that doesn't respond isn't asked again.
+    /// Returns a server's checksum, if it gives one. A server that is known to be disconnected isn't asked,
+    /// nor is one that has failed to respond earlier in this pass.
     fn ask(&mut self, node: &str, request: &Request<'_>) -> Option<u32> {
         if self.silent.contains(node) || self.cluster.backend().has_lost(node) {
             return None;

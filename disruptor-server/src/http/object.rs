@@ -7,6 +7,7 @@ use super::problem::ApiError;
 
 /// Parses an object, or an empty body or `null` as `{}`. The error tells the client to send `example`.
 pub(super) fn parse<T: DeserializeOwned>(body: &[u8], example: &str) -> Result<T, ApiError> {
+    // Skip a byte order mark, which `serde_json` would reject.
     let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body);
     // Serde would accept an array as the list of a struct's fields.
     if body.trim_ascii_start().starts_with(b"[") {
@@ -14,6 +15,7 @@ pub(super) fn parse<T: DeserializeOwned>(body: &[u8], example: &str) -> Result<T
     }
     let object: &[u8] = if matches!(body.trim_ascii(), b"" | b"null") { b"{}" } else { body };
     serde_json::from_slice(object).map_err(|error| {
+        // `is_data` means that the JSON's content doesn't fit `T`, as opposed to a syntax error.
         let code = if error.is_data() { Code::BadRequest } else { Code::NotJson };
         ApiError::bad_request(format!("the body is invalid: {error}"))
             .code(code)

@@ -1,4 +1,9 @@
 //! A stage process: joins each run of the main process, with fresh clones of its handlers.
+//!
+//! The *main process* owns the service's log. A *run* is one start of the stages, on a new ring and with a
+//! new connection. It ends if any process dies, and the next run starts from the last snapshot. To *join* a
+//! run is to take part in it. `Down` messages come from the main process, and `Up` messages go to it through
+//! the `Uplink`. The `Ports` are the state that a run's threads share within one process.
 
 use std::io::{self, BufReader, Read};
 use std::net::Shutdown;
@@ -33,8 +38,9 @@ const CONNECT_INTERVAL: Duration = Duration::from_millis(25);
 /// How long the stages get to finish their batches when a run ends.
 const HALT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How often the main process hears of the progress of an effect within a batch. It would otherwise take a
-/// slow effect for a stuck one, and repeat the calls that a stuck one has finished.
+/// How often this process reports an effect's progress within a batch. Without these reports, the main
+/// process would take a slow effect for a stuck one. It would also repeat the calls that a stuck effect has
+/// already finished.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The size of the pieces in which a state is sent. The stages can send their outputs between two pieces.
@@ -77,6 +83,7 @@ impl<D: Declaration> Builder<D> {
     pub fn run_stages(self, directory: impl AsRef<Path>) -> Result<(), Error> {
         let directory = directory.as_ref();
         let rejected = |reason| Error::Rejected { reason };
+        // The ring is in shared memory, so its event must be a type that processes can share.
         self.recipe.places.require_shareable().map_err(rejected)?;
         let elsewhere = self.recipe.places.elsewhere(D::STAGES, &self.config).map_err(rejected)?;
         let stages: Vec<_> = (0..D::STAGES.len()).filter(|stage| !elsewhere.contains(stage)).collect();
@@ -90,7 +97,8 @@ impl<D: Declaration> Builder<D> {
         self.join_runs(&Offer { directory, hello }, &forever).map_err(rejected)
     }
 
-    /// Joins one run after the other, for as long as `goes_on` holds between them.
+    /// Connects to the main process, and joins one run after the other. Returns `Ok` once `goes_on`, which is
+    /// checked before each attempt to connect, returns false.
     fn join_runs(&self, offer: &Offer<'_>, goes_on: &dyn Fn() -> bool) -> Result<(), String> {
         while goes_on() {
             match connect(offer.directory) {
@@ -114,6 +122,7 @@ impl<D: Declaration> Builder<D> {
         drop(message::write(stream, &offer.hello, &[]));
         loop {
             match message::read(&mut reader) {
+                // The saved states from the snapshot arrive first, and then `Start`.
                 Ok((Down::Saved { stage }, bytes)) => states.push(Saved { stage, bytes }),
                 Ok((Down::Start(start), _)) => return self.run(offer, reader, *start, states),
                 Ok((Down::Refused { build }, _)) => {
@@ -122,6 +131,7 @@ impl<D: Declaration> Builder<D> {
                         "the service runs {build}, but this process has {own}: use the same build for both"
                     ));
                 }
+                // The connection has closed, or the message is unexpected. The caller connects again.
                 _ => return Ok(()),
             }
         }
@@ -137,7 +147,9 @@ impl<D: Declaration> Builder<D> {
         states: Vec<Saved>,
     ) -> Result<(), String> {
         let stream = *reader.get_ref();
+        // The stages send their parts of each snapshot through this channel, to `send_parts`.
         let (sender, parts) = channel();
+        // The main process stores the effects' positions, so this process keeps them only in memory.
         let effects = EffectPort::unstored::<D>();
         let ports = Arc::new(Ports::new::<D>(effects, Default::default(), Arc::default(), sender));
         let uplink = open_uplink(stream, &ports)?;
@@ -145,6 +157,7 @@ impl<D: Declaration> Builder<D> {
         let interval = progress_interval(&start.stages, &ports);
         let launched = match self.launch_accepted(start, states, &ports) {
             Ok(launched) => launched,
+            // This process doesn't fit the service, as when its ring differs. Another run would fail too.
             Err(failure) if failure.kind == FailureKind::Version => return Err(failure.reason),
             Err(failure) => {
                 uplink.tell(&ports, &Up::Failed(failure), &[]);
@@ -168,6 +181,7 @@ impl<D: Declaration> Builder<D> {
     ) -> Result<Launched<D>, Failure> {
         let mut wiring = Wiring::new(Arc::clone(ports), start.basis, states, &self.config);
         wiring.elsewhere = (0..D::STAGES.len()).filter(|stage| !start.stages.contains(stage)).collect();
+        // Attach to the ring that the main process has created.
         wiring.role = Some(Role::Stages { ring: start.ring });
         let caught = catch(|| (self.recipe.launch)(&mut wiring));
         drop(wiring);
@@ -190,8 +204,8 @@ impl<D: Declaration> Builder<D> {
         }
     }
 
-    /// Acts on the main process's messages until the run ends. If the run becomes a side run,
-    /// `follow_side_run` takes over.
+    /// Acts on the main process's messages until the run ends. If the main process sets the run aside because
+    /// an effect is stuck, `follow_side_run` takes over.
     fn follow<'scope>(
         &'scope self,
         scope: &'scope thread::Scope<'scope, '_>,
@@ -252,10 +266,12 @@ fn progress_interval(stages: &[usize], ports: &Ports) -> Duration {
 fn end_run(stream: &UnixStream, ports: &Ports, join_stages: impl FnOnce(Duration)) {
     ports.is_stopping.set(true);
     drop(stream.shutdown(Shutdown::Both));
+    // Wake any stage that waits for a slot's caller, which would have come through the connection.
     ports.identities.close();
     // A side run's stages get less time: the main process has waited for them already, unless it has died.
     let timeout = if ports.side_run.is_aside() { STUCK_HALT_TIMEOUT } else { HALT_TIMEOUT };
     join_stages(timeout);
+    // This makes `send_parts` return.
     ports.contribute(Part::End);
 }
 
@@ -277,8 +293,12 @@ fn handle_until_end(config: &Config, mut reader: impl Read, uplink: &Arc<Uplink>
 fn handle_next(config: &Config, reader: impl Read, uplink: &Arc<Uplink>, ports: &Arc<Ports>) -> bool {
     match message::read(reader) {
         Ok((Down::Status(status), _)) => apply(&status, ports),
+        // The caller and the session of a slot. They come through the socket, because the slot has only an
+        // index.
         Ok((Down::Identity(identity), _)) => _ = ports.identities.push(identity),
+        // A query, which is queued for the worker that has the state.
         Ok((Down::Ask { id, worker, name }, query)) => queue(config, uplink, ports, id, worker, &name, query),
+        // The connection has closed, or the message belongs before the start of a run.
         Ok((Down::Refused { .. } | Down::Saved { .. } | Down::Start(_), _)) | Err(_) => {
             // A stuck effect must not continue with its batch, because the next run repeats that batch.
             ports.has_ended.set(true);
@@ -307,7 +327,8 @@ fn apply(status: &Status, ports: &Ports) {
     }
 }
 
-/// Sends the stages' parts of each snapshot to the main process, until the run ends.
+/// Sends the stages' parts of each snapshot to the main process, until the run ends. Whenever no part comes
+/// for `interval`, it reports the progress of the effects instead.
 fn send_parts(parts: &Receiver<Part>, uplink: &Uplink, ports: &Ports, interval: Duration) {
     loop {
         match parts.recv_timeout(interval) {
@@ -326,7 +347,8 @@ fn send_parts(parts: &Receiver<Part>, uplink: &Uplink, ports: &Ports, interval: 
     }
 }
 
-/// Serializes a worker's frozen state, and sends it in chunks. This keeps that work off the stages' threads.
+/// Serializes the state that a worker has captured for a snapshot, and sends it in chunks. Doing that here
+/// keeps the work off the stages' threads.
 fn send_state(state: FrozenState, uplink: &Uplink, ports: &Ports) {
     let FrozenState { worker, frozen: serialize, pause } = state;
     let serialized = serialize();
@@ -335,5 +357,6 @@ fn send_state(state: FrozenState, uplink: &Uplink, ports: &Ports) {
             uplink.tell(ports, &Up::StateChunk { worker }, chunk);
         }
     }
+    // This message completes the state, or says why it couldn't be serialized.
     uplink.tell(ports, &Up::State { worker, pause, error: serialized.err() }, &[]);
 }

@@ -1,4 +1,8 @@
 //! An effect's position, and the follow-up calls that hold it back.
+//!
+//! A *follow-up* is a call that an effect makes to its own service. It waits in the effect's `Outbox`, which
+//! is unrelated to a channel's outbox, until the log has committed it. Its *cause* names the call for which
+//! the effect ran.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -36,7 +40,7 @@ impl Outbox {
     }
 }
 
-/// Connects a stage with an effect.
+/// The state that an effect's stage shares with the rest of the service.
 pub(crate) struct EffectPort {
     pub(crate) stage: usize,
     /// The effect has handled every entry below this position.
@@ -86,6 +90,7 @@ impl EffectPort {
     /// Like [`update_outbox`](Self::update_outbox), for a caller that has no progress of the effect to
     /// report.
     pub(crate) fn change_outbox<T>(&self, change: impl FnOnce(&mut Outbox) -> T) -> T {
+        // `finished` never decreases, so 0 leaves it as it is.
         self.update_outbox(0, change)
     }
 

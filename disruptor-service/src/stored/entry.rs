@@ -1,4 +1,7 @@
 //! The entries of a service's log. `docs/reference/formats.md` specifies them.
+//!
+//! Each entry is an event of the log's stream. An event has a payload, and an *envelope* of optional
+//! *fields*: `id`, `kind`, `key`, `causation` and `version`.
 
 use std::fmt::Write;
 
@@ -25,7 +28,8 @@ const MESSAGE: &str = "service.message";
 const DELIVERED: &str = "service.channel-delivered";
 const RESUME: &str = "service.channel-resume";
 
-/// The `version` of a call without other fields that continues the calls of the previous entry's client.
+/// A special value of an event's `version`. It marks a call from the same client as the previous entry, so
+/// the call needs no other fields.
 pub(crate) const SAME_CLIENT: u32 = 0xD15A_17C0;
 
 /// An upper bound for the size of the envelope of a call without an id and a caller.
@@ -37,6 +41,7 @@ pub(crate) const MESSAGE_ENVELOPE_BYTES: usize = 256;
 /// Returns true if an event of a service's log is one of the service's own entries, rather than a call.
 #[must_use]
 pub fn is_internal(event: &Event<'_>) -> bool {
+    // A channel's message has one of the service's own kinds, but it is a call.
     event.has_fields() && event.kind().is_some_and(|kind| kind.starts_with(PREFIX) && kind != MESSAGE)
 }
 
@@ -138,6 +143,7 @@ pub(crate) struct ClientCall {
 }
 
 impl ClientCall {
+    /// Appends the call's `causation`: `client:CLIENT/NUMBER/ACKNOWLEDGED`, with the client in hexadecimal.
     pub(crate) fn encode(self, into: &mut String) {
         // Writing to a string can't fail.
         let _ = write!(into, "client:{:x}/{}/{}", self.client, self.number, self.acknowledged);
@@ -152,8 +158,9 @@ impl ClientCall {
 }
 
 impl Origin {
-    /// Parses the origin of a call from its event's `causation`. Returns `None` for an unknown text, and for
-    /// that of a channel's message, which `Position::from_causation` parses.
+    /// Parses the origin of a call from its event's `causation`, which is `timer:ID`, `timer:ID?`,
+    /// `client:CLIENT/NUMBER/ACKNOWLEDGED` or `effect:HASH/SEQUENCE/INDEX`. Returns `None` for any other
+    /// text. That includes the text of a channel's message, which `Position::from_causation` parses.
     pub(crate) fn decode(causation: &str) -> Option<Self> {
         let number = |digits| u64::from_str_radix(digits, 16).ok();
         if let Some(timer) = causation.strip_prefix("timer:") {
@@ -168,6 +175,7 @@ impl Origin {
         Some(Self::Effect(number(effect)?, Cause::parse(cause)?))
     }
 
+    /// Returns the text for the event's `causation`. It is empty for an origin that needs no such field.
     pub(crate) fn encode(self) -> String {
         match self {
             Self::Client | Self::Connection(None) => String::new(),
@@ -223,7 +231,8 @@ impl<'a> Entry<'a> {
     #[inline(never)]
     fn decode_fields(event: &Event<'a>) -> Option<Self> {
         let payload = event.payload();
-        // The key names either the client that the entry is for, or the service that has sent a message.
+        // The key names either the client that the entry is for, or the service that has sent a message. Only
+        // a message may have a service as its caller, so `caller` is only ever a client.
         let key = event.key();
         let caller = key.filter(|key| Caller::is_of_client(key));
         let Some(kind) = event.kind().filter(|kind| kind.starts_with(PREFIX)) else {
@@ -232,6 +241,7 @@ impl<'a> Entry<'a> {
         };
         match kind {
             MESSAGE => Self::decode_message(payload, event.causation()?, key?),
+            // This entry uses the event's `version` to store the hash of the scheduled calls.
             HASHES => Some(Self::Hashes(Record { bytes: payload, scheduled: event.version() })),
             _ => Self::decode_internal(kind, payload, caller),
         }
@@ -241,11 +251,14 @@ impl<'a> Entry<'a> {
     #[inline]
     fn decode_call(event: &Event<'a>, caller: Option<&'a str>) -> Self {
         let has_id = event.id().is_some();
-        // A call with an id is always a client's, and so is one whose `causation` names no other origin.
+        // Only a client's call has an id, so its `causation` isn't parsed. A call without an id is a client's
+        // too, unless its `causation` names another origin.
         let named_origin = if has_id { None } else { event.causation().and_then(Origin::decode) };
         Self::Call { input: event.payload(), has_id, origin: named_origin.unwrap_or(Origin::Client), caller }
     }
 
+    /// Decodes a channel's message from the service `sender`. Its `causation` holds the channel's position
+    /// after the message.
     fn decode_message(input: &'a [u8], causation: &str, sender: &'a str) -> Option<Self> {
         let origin = Origin::Message(Position::from_causation(causation)?);
         Some(Self::Call { input, has_id: false, origin, caller: Some(sender) })
@@ -296,8 +309,10 @@ impl<'a> Entry<'a> {
         }
     }
 
-    /// Decodes an entry that isn't a call.
+    /// Decodes an entry that is neither a call nor `Hashes`. Returns `None` for an unknown kind or an invalid
+    /// payload.
     pub(crate) fn decode_internal(kind: &str, payload: &'a [u8], caller: Option<&'a str>) -> Option<Self> {
+        // This reads numbers from the front of the payload, and `fields.0` is the unread rest.
         let mut fields = Fields(payload);
         Some(match kind {
             TICK => Self::Tick,
@@ -349,7 +364,8 @@ impl<'a> Entry<'a> {
         }
     }
 
-    /// Returns the kind and the payload of the entry's event.
+    /// Returns the kind and the payload of the entry's event. The writer must set the event's other fields,
+    /// which hold the caller, the origin and `Record::scheduled`.
     pub(crate) fn encode(&self) -> (Option<&'static str>, Vec<u8>) {
         match *self {
             Self::Call { input, origin: Origin::Message(_), .. } => (Some(MESSAGE), input.to_vec()),

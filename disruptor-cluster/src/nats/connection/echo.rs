@@ -1,8 +1,9 @@
 //! Measures how late the messages from NATS reach this node.
 //!
-//! On a slow link, heartbeats wait in the same queue as the records. They still arrive steadily, and a
-//! standby has all that they announce, so it can't tell from them that it falls behind. A message to itself
-//! waits in that queue, too.
+//! On a slow link, the leader's heartbeats wait in the same queue as the records. The heartbeats still arrive
+//! steadily, and a standby already has every record that they announce, so they don't show that the standby
+//! is falling behind. A message that this node sends to itself waits in that queue too, and its age shows the
+//! delay.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -37,8 +38,8 @@ impl Echo {
     }
 }
 
-/// Keeps sending this node the current time, and stores each time that comes back in `sent_at`. Returns
-/// `None` once the client is closed.
+/// Keeps sending messages to this node through NATS, each with its time of sending in microseconds after
+/// `start`. When one comes back, stores that time in `sent_at`. Returns `None` once the client is closed.
 async fn exchange(client: Client, sent_at: Arc<Mutex<Instant>>) -> Option<()> {
     let start = Instant::now();
     let inbox = client.new_inbox();

@@ -1,4 +1,12 @@
 //! How a leader recovers from records lost in flight, and how it detects a lost log while idle.
+//!
+//! The *log* is the pipeline's stream of records in JetStream. A *flight* is a record that was sent, but
+//! isn't confirmed yet. The *checkpoint* is this node's state after the last record that it knows to be in
+//! the log, and `checkpoint.log` is that record's number. A *stamp* is a record's headers.
+//!
+//! A *term* begins with an election. Within its term, a leader begins a new *epoch* whenever it resends
+//! records or changes the voters. A record from an earlier epoch that arrives late is *invalid*, and so are
+//! the records after it until the next epoch begins. Replicas skip invalid records.
 
 use tokio::time::Instant;
 
@@ -18,7 +26,8 @@ impl Leading<'_> {
         let still_leads = match self.read_back().await {
             Ok(still_leads) => still_leads,
             Err(error @ Error::Nats { .. }) => {
-                // `is_lost` stays set, so the caller tries again after this pause.
+                // The log couldn't be read, so nothing shows that another node leads. `is_lost` stays set, so
+                // the caller tries again after this pause.
                 self.mark_lost(&error);
                 self.publish_status();
                 tokio::time::sleep(RETRY_DELAY).await;
@@ -37,8 +46,9 @@ impl Leading<'_> {
         tracing::debug!(pipeline = self.node.name, log = self.checkpoint.log, "resending after this record");
         // Without a pause, the retries would spin while NATS holds an election and rejects every request.
         tokio::time::sleep(self.backoff.next_delay()).await;
-        // The interruption must not count against the voters.
+        // Replicas that were silent during the interruption must not lose their votes for it.
         self.voters.restart_timeouts(Instant::now());
+        // Drop any planned change of the voters, which `begin_epoch` would otherwise apply.
         self.next_voters = None;
         self.begin_epoch().await;
     }
@@ -46,6 +56,7 @@ impl Leading<'_> {
     /// Reads back which in-flight records reached the log, and prepares to resend the others. Returns whether
     /// this node still leads.
     async fn read_back(&mut self) -> Result<bool, Error> {
+        // The log must still have every record up to the checkpoint. `Error::Log` says that it doesn't.
         let end = self.log.check(self.checkpoint).await?.ok_or_else(leaderless)?;
         if !end.is_intact {
             return Err(Error::Log);
@@ -53,6 +64,7 @@ impl Leading<'_> {
         loop {
             let stored = match self.log.get_surely(self.checkpoint.log + 1).await? {
                 Entry::Record(stored) => stored,
+                // The record hasn't been written, so this is the end of the log.
                 Entry::Next => break,
                 // Retention has already removed the record. The log can only have grown that much if another
                 // node has taken over.
@@ -78,15 +90,16 @@ impl Leading<'_> {
             return true;
         }
         match record {
+            // Such a record begins an epoch.
             Record::Leader(_) => !begins_own_epoch,
-            // This node has stepped down, unless the record is invalid.
+            // This node has stepped down, unless the record is invalid. `counts` says whether it is valid.
             Record::Handover { .. } => self.checkpoint.counts(record, stamp),
             _ => false,
         }
     }
 
-    /// Moves the checkpoint past the log's next record. Fails if the record is valid, but doesn't continue
-    /// the records that this node has read.
+    /// Moves the checkpoint past the log's next record. Fails if the record is valid, but its stamp doesn't
+    /// have the checksum of the record that this node has read before it.
     fn pass_reread_record(&mut self, record: &Record, stamp: &Stamp) -> Result<(), Error> {
         let is_valid = self.checkpoint.counts(record, stamp);
         if !is_valid {
@@ -103,8 +116,9 @@ impl Leading<'_> {
         Ok(())
     }
 
-    /// Gives up the records in flight, so that sending continues from the checkpoint. Their updates return to
-    /// the backlog, and their events will be read again.
+    /// Gives up the records in flight, so that sending continues from the checkpoint. Their events will be
+    /// read from the stream again. Their updates of the consumers, such as positions and states, return to
+    /// the backlog of unsent updates.
     fn prepare_resending(&mut self) {
         let size = self.record_size();
         // Put the newest update back first, so that the backlog keeps their order.
@@ -113,9 +127,10 @@ impl Leading<'_> {
                 self.backlog.put_back(update, size);
             }
         }
+        // No bytes are in flight any more.
         self.bytes = 0;
         self.is_lost = false;
-        // The source goes back to the checkpoint, so the stream is no longer read to its end.
+        // `has_all` means that the stream was read to its end, but the source goes back to the checkpoint.
         self.has_all = false;
         self.sent = self.checkpoint.mark();
         self.event_parts.clear();
@@ -127,6 +142,7 @@ impl Leading<'_> {
         let last = self.checkpoint.leader.clone().expect("the log names this node");
         let record = Record::Leader(Leader { epoch: last.epoch + 1, next: self.checkpoint.next, ..last });
         let voters = self.next_voters.take().unwrap_or_else(|| self.term.voters.clone());
+        // `is_rebuild` would say that this record restarts the log, but it continues the records before it.
         let term = Term { voters, is_rebuild: false, ..self.term.clone() };
         let message = self.encoder.record(&record);
         self.send(message, Content::Epoch(record), Some(&term)).await;
@@ -141,7 +157,7 @@ impl Leading<'_> {
             // The response counts as contact with JetStream only while no record is in flight or lost.
             Ok(true) if self.flights.is_empty() && !self.is_lost => {
                 if self.is_isolated() {
-                    // This ends an outage, which must not count against the voters.
+                    // This ends an outage. Replicas that were silent during it must not lose their votes.
                     self.voters.restart_timeouts(Instant::now());
                 }
                 self.contact = Instant::now();

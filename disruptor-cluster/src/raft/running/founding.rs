@@ -1,7 +1,13 @@
 //! Begins a group's log, once only.
 //!
-//! The list of pipelines is founded when all peers respond and none has a log. Any other group is founded by
-//! an entry in that list, so replicas that have lost their logs can't begin a second history.
+//! To *found* a Raft group is to begin its log, and the *founders* are its first voters. A `History` is the
+//! id of such a log. A `Standing` is what a replica reports about itself: `own` is this replica's, and
+//! `others` are those of the replicas that have responded to its survey. A replica has a *past* if its stream
+//! already has contents, for example from NATS or from before it was replicated.
+//!
+//! The list of pipelines, whose group is `Key::REGISTRY`, is founded when all peers respond and none has a
+//! log. Any other group is founded by an entry in that list, so replicas that have lost their logs can't
+//! begin a second history.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -33,8 +39,9 @@ pub(super) fn undecidable(key: &Key) -> io::Error {
 /// A list that begins again after damage keeps its cluster id, if that is known. With another id, no new
 /// replica would follow the existing pipelines.
 async fn history_of_list(node: &Node, own: &Standing) -> io::Result<History> {
+    // `lineage` is the history to which this replica belongs or has belonged.
     if let Some(former) = own.lineage() {
-        // Keep the generation too, so that this list doesn't replace the list of an absent server.
+        // Keep the generation too. A higher one would supersede the list of a server that is absent now.
         return Ok(History::begin(former.cluster, former.generation));
     }
     // The former history is unknown, but the list's own records may still name the cluster.
@@ -94,6 +101,7 @@ impl Replica {
     /// Waits until `DIAL_TIME` is over, and then makes the search for a leader repeat its survey at once.
     async fn survey_again_after_dial_time(&self) {
         tokio::time::sleep_until(self.turns.started + DIAL_TIME).await;
+        // The search waits for this notification between two surveys.
         self.has_company.notify_one();
     }
 
@@ -106,8 +114,10 @@ impl Replica {
         others: &[Standing],
         waited: Duration,
     ) -> io::Result<()> {
+        // Bring this node's copy of the list up to date, because it may lack the group's founders.
         if let Err(error) = node.refresh_list().await {
-            // The list of pipelines begins once all servers have moved to Raft.
+            // During a migration from NATS, the list doesn't exist until all servers have moved to Raft. The
+            // error then gets a hint.
             let is_migrating = matches!(own.past, Past::Nats(_)) && node.cluster_id().is_none();
             if !is_migrating {
                 return Err(error);
@@ -125,12 +135,13 @@ impl Replica {
         let Some(voters) = self.choose_founders(own, others, census)? else { return Ok(()) };
         let generation = 0;
         let history = History::begin(node.cluster_id().ok_or_else(lost)?, generation);
+        // Only a group's first founding counts, so the list may return one that another node has recorded.
         let founding = node.record_founding(&self.key, Founding { history, voters }).await?;
         self.begin(&founding, own, others).await
     }
 
-    /// Counts the nodes, including this one. There are `all` of them, and an empty group needs `needed` of
-    /// them as founders.
+    /// Collects the numbers from which `choose_founders` decides. `all` is the number of nodes, and `needed`
+    /// is how many of them an empty group needs as founders. All counts include this node.
     fn census(&self, all: usize, needed: usize, waited: Duration) -> Census {
         Census {
             all,
@@ -151,7 +162,9 @@ impl Replica {
         census: Census,
     ) -> io::Result<Option<BTreeMap<ReplicaId, Member>>> {
         let founders: Vec<_> = match decide(&self.key, own, others, census) {
+            // This replica begins with the contents of its stream, which the others then copy.
             Step::Alone => vec![own],
+            // All of the replicas are empty.
             Step::Together => others.iter().chain([own]).collect(),
             Step::Wait => return Ok(None),
             // A pipeline doesn't fail at once, because the other nodes need time to open their replicas.
@@ -166,7 +179,7 @@ impl Replica {
         Ok(Some(founders.iter().map(|it| (it.replica, it.member.clone())).collect()))
     }
 
-    /// Returns why the group can't begin, given that `count` more nodes must respond.
+    /// Returns why the group can't begin. `count` is how many more nodes must respond, and may be 0.
     fn describe_lack(&self, count: usize, census: Census, own: &Standing, others: &[Standing]) -> String {
         if count == 0 {
             // All have responded, and none has the events that the pipeline is known to have had.
@@ -193,8 +206,9 @@ impl Replica {
         names.filter(|&name| !has_responded(name)).collect()
     }
 
-    /// Begins the log, if this replica has the highest rank among the founders that respond. Fails if neither
-    /// this replica nor any of `others` is a founder.
+    /// Begins the log, if this replica has the highest rank among the founders that respond. A rank is a
+    /// pseudo-random tie-breaker on which all nodes agree. Fails if neither this replica nor any of `others`
+    /// is a founder.
     async fn begin(&self, founding: &Founding, own: &Standing, others: &[Standing]) -> io::Result<()> {
         let is_founder = founding.voters.contains_key(&self.id);
         let best_other_rank = self.best_founder_rank(founding, others);
@@ -208,7 +222,7 @@ impl Replica {
         }
         tracing::info!(node = own.member.name, group = self.key.name, ?founding, "founding");
         if own.has_past() {
-            // This call never returns.
+            // The new log must begin with the contents of this replica's stream. This call never returns.
             self.reopen_as_only_voter(founding.history, own).await;
         } else {
             self.begin_empty_log(founding).await;
@@ -225,13 +239,16 @@ impl Replica {
     /// Orders this replica to reopen as the only voter of `history`, which then begins with the contents
     /// of its stream. This never returns.
     async fn reopen_as_only_voter(&self, history: History, own: &Standing) {
+        // Raft's terms continue after the stream's last epoch on NATS, which is 0 if it was never there.
         let seed = Seed { history, term: own.past.nats_epoch(), deadline: None };
         self.order(Order::Reopen(Repair::Seed(seed)));
+        // The order ends the replica's current run, so the caller must not continue.
         std::future::pending::<()>().await;
     }
 
     /// Begins the log with the founders as its voters, and waits up to `PATIENCE` for a leader's election.
     async fn begin_empty_log(&self, founding: &Founding) {
+        // The log takes this history unless it has one. The history reaches the disk with the first entry.
         let log_history = self.machine.log.adopt_with_first_entry(founding.history);
         if log_history != founding.history {
             // The log already has another history, and keeps it.

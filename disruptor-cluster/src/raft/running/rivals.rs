@@ -1,4 +1,9 @@
 //! Surveys the nodes that don't follow this replica, because one of them may belong to a [`Rival`].
+//!
+//! A *history* is one Raft log of a group. A *rival* is a second history of the same group, as after two
+//! separate recoveries, or in another cluster with the same name. If the rival *prevails*, which depends on
+//! the number of voters on each side, this side must take no events. A *survey* asks every connected node for
+//! the state of its replica. `Key::REGISTRY` is the group that holds the list of pipelines.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +25,8 @@ fn prevailing_rival_of_list(node: &Node) -> Option<Rival> {
 }
 
 impl Replica {
-    /// Returns a conflicting history, if one concerns this replica.
+    /// Returns the rival of this replica's pipeline, if this replica leads it. Otherwise returns a prevailing
+    /// rival of the list of pipelines, because that concerns every replica on this node.
     pub(crate) fn rival(&self, node: &Node) -> Option<Rival> {
         self.rival_of_led_pipeline().or_else(|| prevailing_rival_of_list(node))
     }
@@ -40,6 +46,7 @@ impl Replica {
         let mut peers = self.endpoint.peers.connected.subscribe();
         let mut watchers = self.watchers.subscribe();
         loop {
+            // `peers.changed()` below must wait for a change that comes after this check.
             peers.mark_unchanged();
             if self.is_followed_by_all_peers() {
                 *lock(&self.rival) = None;
@@ -52,6 +59,7 @@ impl Replica {
             } else {
                 self.survey_rivals().await;
             }
+            // Sleep until the next multiple of the interval, so that the node's groups share a wake-up.
             sleep_until(self.turns.next(self.survey_interval())).await;
         }
     }
@@ -81,6 +89,7 @@ impl Replica {
         let own = self.standing();
         let mut histories = others.iter().filter_map(|it| it.history);
         if own.history.is_some_and(|ours| histories.any(|theirs| theirs.supersedes(ours))) {
+            // An operator has chosen another replica's history. Reopen this replica without its own.
             self.order(SUPERSEDED);
         }
         *lock(&self.rival) = find(&self.key, &own, &others);

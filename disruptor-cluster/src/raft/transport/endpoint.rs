@@ -1,4 +1,7 @@
 //! A node's end of its connections. Its replicas reach the other nodes through it.
+//!
+//! A `DiskId` identifies a node by its directory. A *learned* address is that of a peer which this node has
+//! been connected to, but which its settings don't name.
 
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -16,7 +19,8 @@ use crate::raft::settings::RaftSettings;
 use crate::raft::storage::identity::Identity;
 use crate::raft::world::World;
 
-/// Returns whether a disk belongs to the cluster, or the list of pipelines can't tell now.
+/// Returns whether the node with this disk is a member of the cluster. It also returns true while that is
+/// unknown, because this node's replica of the list of pipelines is closed or has no members yet.
 pub(crate) type MayBeMember = Box<dyn Fn(DiskId) -> bool + Send + Sync>;
 
 pub(crate) struct Endpoint {
@@ -75,13 +79,16 @@ impl Endpoint {
         self.is_closed.send_replace(true);
     }
 
+    /// Returns this node's disk id and name, by which the other nodes know it.
     pub(crate) fn member(&self) -> Member {
         Member { disk: self.identity.id(), name: self.settings.node.clone() }
     }
 
-    /// Asks all connected nodes about their replicas of a group, and returns the replies that arrive within a
-    /// lease. `is_first` marks the first survey of a search for a leader, which prompts those replicas to
-    /// look for a leader, too.
+    /// Asks all connected nodes for the state (`Standing`) of their replicas of the Raft group `key`. Returns
+    /// the replies that arrive within the time of a leader's lease.
+    ///
+    /// `history` names the Raft log of the asking replica, if it has one. `is_first` marks the first survey
+    /// of a search for a leader, which prompts the other replicas to look for a leader, too.
     pub(crate) async fn survey(&self, key: &Key, history: Option<History>, is_first: bool) -> Vec<Standing> {
         let peers = self.peers.all();
         let request = Request::Group(key.clone(), history, Call::Survey { is_first });
@@ -104,8 +111,8 @@ impl Endpoint {
         learned.into_iter().any(|(disk, known)| known == address && (self.may_be_member)(disk))
     }
 
-    /// Updates the learned addresses in memory, and returns them. It forgets those of former members, and
-    /// adds those of the connected peers that aren't in the settings.
+    /// Updates the learned addresses in memory, and returns them. Forgets the addresses of former members,
+    /// and adds those of the connected peers. An address that the settings name is never kept.
     fn update_learned(&self) -> Learned {
         let mut learned = lock(&self.learned).clone();
         learned.peers.retain(|disk, _| (self.may_be_member)(*disk));

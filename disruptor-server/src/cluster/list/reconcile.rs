@@ -4,9 +4,16 @@
 //! entries, as when NATS loses its data. So the list isn't simply obeyed: for each name, [`Facts::step`]
 //! compares both sides and chooses one [`Step`], which changes either the list or this server.
 //!
-//! - **A missing entry is no deletion.** Only a tombstone, or an earlier release's marker, deletes a replica.
-//!   Tombstones name ids, so they never hit a later pipeline with the same name. Every server keeps all of
-//!   them, and puts back those that the list has lost, before it looks at any entry.
+//! A `Slot` is what the list holds for one name. A `Listing` describes a declared pipeline: its id and its
+//! definition. A `Record` is the listing that this server stores with its replica. A *tombstone* says that
+//! the pipeline with a given name and id was deleted. A *local* pipeline is one that isn't replicated. The
+//! *change lock* keeps other threads from creating, changing or deleting pipelines. `self.has(name)` says
+//! whether this server has a replica of the pipeline.
+//!
+//! - **A missing entry is no deletion.** Only a tombstone deletes a replica, or an entry that an earlier
+//!   release has marked as deleted. Tombstones name ids, so they never hit a later pipeline with the same
+//!   name. Every server keeps all tombstones, and puts back those that the list has lost, before it looks at
+//!   any entry.
 //! - **A step is chosen again under the change lock.** A round reads the whole list without that lock, only
 //!   to find the names that need work. [`Cluster::settle`] then reads the one entry again, and acts on that.
 //! - **A write to the list succeeds only if the entry is as it was read.** Servers may race, so `settle`
@@ -58,6 +65,7 @@ impl Cluster {
                 listings.insert(name, listing.clone());
             }
         }
+        // Add a warning for each listed pipeline that this server can't replicate.
         warnings.extend(lock(&self.state).findings.unfollowed.iter().map(Warning::to_string));
         let definitions = listings.into_iter().map(|(name, it)| (name, definition_of(&it).ok())).collect();
         (definitions, warnings)
@@ -101,7 +109,8 @@ impl Cluster {
             return Ok(());
         }
         let reconciled = self.reconcile();
-        // An error that leaves no replica missing or outdated doesn't concern the caller.
+        // `reconcile` also fails for reasons that don't concern the caller. Return its error only if a
+        // replica is still missing or outdated.
         if self.has_missed_changes(list) { reconciled } else { Ok(()) }
     }
 
@@ -112,8 +121,8 @@ impl Cluster {
     }
 
     /// Applies any creation, change or deletion of this pipeline that this server has missed, so that a
-    /// request to change the pipeline isn't judged by an outdated replica. The caller must not hold the
-    /// change lock.
+    /// request to change the pipeline isn't judged by an outdated replica. `action` names that request in an
+    /// error message. The caller must not hold the change lock.
     pub(crate) fn catch_up(&self, name: &str, action: &'static str) -> Result<(), Refusal> {
         let exists_here = self.pipelines.get(name).is_some() || self.pipelines.failure(name).is_some();
         let is_local = exists_here && !self.has(name);
@@ -143,6 +152,7 @@ impl Cluster {
     fn is_behind(&self, name: &str, list: &List) -> bool {
         let slot = list.slots.get(name).cloned().unwrap_or_default();
         match self.step(name, &slot, list) {
+            // The step's listing has the newest definition, whether that comes from the list or from here.
             Step::Follow(listing) | Step::Restore(listing) => {
                 self.record(name).is_none_or(|own| own.listing.definition != listing.definition)
             }
@@ -165,6 +175,7 @@ impl Cluster {
     /// Reconciles the whole list with this server, and records which names have problems. An error in one
     /// pipeline doesn't hold up the others, and the first error is returned.
     pub(in crate::cluster) fn reconcile(&self) -> Result<(), Refusal> {
+        // A record can change in memory only, as when its pipeline gets its first event. Write such changes.
         self.save_records();
         let list = self.read_list(None)?;
         let mut names: BTreeSet<_> = lock(&self.replicas).keys().cloned().collect();
@@ -187,7 +198,8 @@ impl Cluster {
     fn reconcile_name(&self, name: String, list: &List, setbacks: &mut Setbacks) {
         let slot = list.slots.get(&name).cloned().unwrap_or_default();
         let step = self.step(&name, &slot, list);
-        // A local pipeline with this name takes events only while the cluster doesn't use the name.
+        // A local pipeline with this name takes events only while the cluster doesn't use the name. `Follow`
+        // means that the list has a pipeline with the name, which this server should replicate.
         let is_listed = matches!(step, Step::Follow(_));
         self.fence_local(&name, is_listed);
         match step {
@@ -282,6 +294,7 @@ impl Cluster {
             return Ok(());
         }
         let known = self.record(name).unwrap_or_else(|| Record::new(listing.clone()));
+        // The list has the pipeline, so any conversion from a local pipeline is complete.
         self.follow(name, Record { listing, seen_micros: written_micros, is_converting: false, ..known })
     }
 
@@ -322,6 +335,7 @@ impl Cluster {
     /// can be read and backed up.
     fn fence_local(&self, name: &str, is_listed: bool) {
         if self.has(name) {
+            // The pipeline with this name is a replica, so there is no local one.
             return;
         }
         if let Some(local) = self.pipelines.get(name).filter(|it| !it.pipeline.spec().is_replicated()) {
@@ -332,7 +346,8 @@ impl Cluster {
         }
     }
 
-    /// Whether this server is already in the state that [`Step::Follow`] requires.
+    /// Whether [`Step::Follow`] would change nothing: the replica is running, and its record already has this
+    /// listing and the time at which the slot was written.
     fn follows(&self, name: &str, listing: &Listing, slot: &Slot) -> bool {
         lock(&self.replicas).get(name).is_some_and(|Replica { record, replication, .. }| {
             replication.is_some() && record.listing == *listing && record.seen_micros == slot.written_micros
@@ -343,6 +358,7 @@ impl Cluster {
     fn restore(&self, name: &str, listing: &Listing, slot: &Slot) -> Result<(), Refusal> {
         let is_stored = self.backend().put_listing(name, listing, slot)?;
         if !is_stored {
+            // Another server has changed the slot. The caller reads it again.
             return Ok(());
         }
         let log_restored = || {
@@ -350,6 +366,7 @@ impl Cluster {
                 "pipeline `{name}`: restored its entry in the pipeline list from this server's disk"
             ));
         };
+        // `slot` still shows what the list had before this write.
         match slot.listing() {
             None => log_restored(),
             Some(replaced) if replaced.id != listing.id => {
@@ -365,8 +382,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Removes the logs that don't belong to any pipeline. An unused log would otherwise keep its storage
-    /// reserved in NATS.
+    /// Removes the replication logs in `unused_logs`, each named by its pipeline's name and id, unless the
+    /// list has that pipeline. An unused log would otherwise keep its storage reserved in NATS.
     fn remove_unused_logs(&self) -> Result<(), Refusal> {
         let unused = lock(&self.state).unused_logs.clone();
         for (name, id) in unused {

@@ -1,5 +1,9 @@
 //! Decides what a server does when the cluster's pipeline list differs from the server's disk. Either side
 //! may be out of date.
+//!
+//! A `Listing` is a pipeline's entry in the list, and a `Record` is the copy that a server stores with its
+//! replica. A *tombstone* says that the pipeline with a given id was deleted. An entry has the *fingerprints*
+//! of its servers' cluster secrets, which tell apart clusters that have the same name in NATS.
 
 use std::collections::BTreeSet;
 
@@ -62,8 +66,8 @@ impl Facts<'_> {
     /// Whether a listed pipeline belongs to another cluster: its entry has fingerprints of secrets, and this
     /// server knows none of them.
     ///
-    /// Callers don't ask this about a pipeline of which this server has a replica, so the secrets of a
-    /// cluster can be changed.
+    /// This is asked only about pipelines of which this server has no replica. So a server keeps its replicas
+    /// when the cluster's secrets are changed.
     fn is_foreign(&self, listed: &Listing) -> bool {
         let shares_secret = listed.fingerprints.iter().any(|fingerprint| self.knows(fingerprint));
         !listed.fingerprints.is_empty() && !shares_secret
@@ -75,6 +79,7 @@ impl Facts<'_> {
             || self.own.is_some_and(|own| own.listing.fingerprints.contains(fingerprint))
     }
 
+    /// Chooses the step for this name, and asserts that the step is safe for this server's replica.
     pub(super) fn step(&self) -> Step {
         let Some(own) = self.own else { return self.step_without_replica() };
         let step = self.step_with_replica(own);
@@ -107,8 +112,8 @@ impl Facts<'_> {
         // Keep the list's fingerprints, and add those that this server knows.
         merged.fingerprints.clone_from(&listed.fingerprints);
         if self.is_legacy {
-            // Add none to an earlier release's entry. That would rewrite the entry, and so hide that such a
-            // release still runs.
+            // An earlier release wrote the list's entry. With added fingerprints, this server would rewrite
+            // the entry, which would hide that such a release still runs.
             return merged;
         }
         merged.fingerprints.extend(own.fingerprints.union(self.fingerprints).cloned());
@@ -124,19 +129,22 @@ impl Facts<'_> {
         match self.listed {
             Content::Declared(listed) if listed.id == own.listing.id => {
                 let merged = self.merge(&own.listing, listed);
+                // If this server knows something that the list's entry lacks, write the merged entry.
                 if merged == *listed { Step::Follow(merged) } else { Step::Restore(merged) }
             }
             Content::Declared(namesake) => self.step_for_namesake(&own.listing, namesake),
             Content::Deleted(None) => self.step_for_deletion_without_id(own),
+            // The name is unused, or its entry records the deletion of some id. This server's pipeline has no
+            // tombstone, so the list should have it.
             _ => Step::Restore(own.listing.clone()),
         }
     }
 
-    /// Chooses the step if the list has another pipeline with the same name. This server's pipeline wins if
-    /// the other is deleted, or if it alone has events.
+    /// Chooses the step if the list has another pipeline, `namesake`, with the same name. This server's
+    /// pipeline replaces it in the list if the namesake is deleted, or if only this server's has events.
     fn step_for_namesake(&self, own: &Listing, namesake: &Listing) -> Step {
-        // An earlier release doesn't report whether it has events. Assume that it has, because it would erase
-        // its replica if its entry were replaced.
+        // An entry from an earlier release doesn't say whether its pipeline has events. Assume that it has
+        // some, because a server with that release would erase its replica if the entry were replaced.
         let namesake_may_have_events = namesake.has_events || self.is_legacy;
         let only_own_has_events = own.has_events && !namesake_may_have_events;
         if (self.is_deleted)(namesake.id) || only_own_has_events {
@@ -161,7 +169,8 @@ impl Facts<'_> {
         }
     }
 
-    /// Whether this server has seen its pipeline's entry since the current list was created.
+    /// Whether this server has seen its pipeline's entry in the current list, as opposed to an earlier list
+    /// that was lost. `seen_micros` is when the last entry that it saw was written, or 0 if unknown.
     fn was_in_this_list(&self, own: &Record) -> bool {
         own.seen_micros > 0 && own.seen_micros >= self.list_created_micros
     }

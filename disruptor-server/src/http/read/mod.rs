@@ -158,6 +158,7 @@ pub(super) async fn read(
     handshake: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
 ) -> Result<Response, ApiError> {
     let hosted = find(&app, &pipeline)?;
+    // A request with this header asks for a WebSocket. Refuse it if its handshake is invalid.
     if headers.contains_key(SEC_WEBSOCKET_KEY) {
         super::upgrade::check(&handshake, &headers)?;
     }
@@ -166,6 +167,8 @@ pub(super) async fn read(
     if let Some(stage) = &query.after {
         check_stage(&hosted, stage)?;
     }
+    // A service's outputs are synced with a delay. Sync them now, so that a client that has a call's reply
+    // finds the call's outputs.
     hosted.flush().await;
     let beginning = Beginning::find(&app, &pipeline, &hosted, &query, caller, &headers).await?;
     let consumer = open_consumer(&hosted, &query, beginning.sequence)?;
@@ -176,6 +179,7 @@ pub(super) async fn read(
     }
 
     if plan.follows {
+        // This response may never complete, so end it when the client closes its side of the connection.
         connection.end_when_closed();
     }
     let resume = plan.beginning.event_before(&hosted, plan.follows);
@@ -222,6 +226,8 @@ impl<'a> ReadPlan<'a> {
         let pipeline = &self.hosted.pipeline;
         let is_bare = self.query.bare.unwrap_or(false);
         let writer = Writer::new(self.frame, is_bare).converting(pipeline.output_as_json());
+        // The outlet is the reader's access to its socket and to the memory budget. Its buffers count against
+        // both the pipeline and the client's address.
         let outlet =
             Outlet::new(connection.clone(), pipeline.stream().memory().clone().with_client(caller.address));
         let until = if self.follows { None } else { Some(self.end) };
@@ -241,11 +247,13 @@ impl<'a> ReadPlan<'a> {
 
     /// Returns a body of server-sent events. `resume` is the id of the event before the first requested one.
     fn server_sent_body(&self, reading: Reading, resume: LastEvent) -> Body {
-        // A browser reconnects with the last id that it has got. So a browser without an id is sent `resume`
-        // first, unless that event doesn't exist yet: the server would reject its id as another pipeline's.
+        // A browser reconnects with the last id that it has received, so send `resume` first to a browser
+        // that has none. Don't send it if that event doesn't exist yet: at a reconnect, the server would take
+        // the id for another pipeline's, and reject it.
         let browser_has_id = self.beginning.last.is_some();
         let sends_id = !browser_has_id && resume.sequence < self.hosted.pipeline.stream().committed();
         let greeting = if sends_id { Some(id_block(resume)) } else { None };
+        // The heartbeat is a comment, which browsers ignore.
         let empty_comment = ":\n\n";
         streamed_body(reading, self.frame, greeting, Some(empty_comment))
     }
@@ -270,7 +278,9 @@ impl<'a> ReadPlan<'a> {
         ];
         // The `ETag` changes only with a new event. If the body can change sooner, `Volatile` prevents a 304.
         let volatile = if self.may_change_without_new_event() { Some(Extension(Volatile)) } else { None };
+        // The instance id tells this pipeline from earlier and later ones with the same name.
         let instance = self.hosted.instance.map(|instance| [(INSTANCE, instance.to_string())]);
+        // The `ETag` names the pipeline's last event, which keeps changing during a response that follows.
         let tag = if self.follows { None } else { Some([self.etag_header()]) };
         (headers, instance, volatile, tag, body).into_response()
     }
@@ -371,8 +381,10 @@ fn last_part(end: End, reading: &Reading, frame: Frame) -> Option<io::Result<Byt
     Some(Ok(line.into()))
 }
 
-/// Returns the error with which a response ends, if any. A reader that follows reconnects after any end. Any
-/// other reader takes an end without an error to mean that it has all events.
+/// Returns the error with which a response ends, if any.
+///
+/// A reader that follows new events reconnects after any end, so it needs no error if the server stops or the
+/// pipeline closes. Any other reader does: without an error, it would assume that it has all events.
 fn final_failure(end: End, follows: bool) -> Option<ApiError> {
     match end {
         End::Complete => None,

@@ -22,6 +22,7 @@ pub(super) fn judge(
     overrides: &AlertOverrides,
     now: SystemTime,
 ) -> Vec<Finding> {
+    // `overrides.stuck` replaces the default number of seconds after which a stall is critical.
     let critical_seconds = overrides.stuck.unwrap_or(CRITICAL_STALL_SECONDS);
     let mut found = Vec::new();
     // The effects of a failed service don't run, and the failure has its own alert.
@@ -37,6 +38,7 @@ pub(super) fn judge(
 
 /// Reports a channel of the service `name` that has halted, is full, or has been stalled for too long.
 fn channel(name: &str, channel: &ServiceChannel, critical_seconds: f64, now: SystemTime) -> Option<Finding> {
+    // A channel has a `problem` only while its messages don't flow.
     let problem = channel.problem.as_ref()?;
     let is_stalled = channel.backlog > 0 && channel.stalled >= MAX_STALL_SECONDS;
     let finding = if channel.state == "halted" {
@@ -47,6 +49,7 @@ fn channel(name: &str, channel: &ServiceChannel, critical_seconds: f64, now: Sys
         return None;
     };
     let since = seconds_before(now, channel.stalled);
+    // The key tells this alert from those of the service's other channels, so each keeps its start time.
     Some(finding.with_since(since).with_events(channel.backlog).with_key(&channel.target))
 }
 
@@ -87,10 +90,12 @@ fn stuck_effect(name: &str, effect: &ServiceEffect, is_critical: bool, now: Syst
     finding.with_since(seconds_before(now, *stalled))
 }
 
+/// Reports something that has gone wrong in a service without stopping it.
 fn warning(ServiceWarning { stage, reason, count, .. }: &ServiceWarning) -> Finding {
     let help = "The service keeps running. Correct its program, and deploy the new build.";
     let mut finding = Finding::new(AlertLevel::Warning, AlertKind::Failing, capitalize(reason), help);
     finding.alert.stage.clone_from(stage);
+    // The key tells this alert from those of the stage's other warnings, so each keeps its start time.
     finding.with_events(*count).with_key(reason)
 }
 

@@ -1,8 +1,13 @@
 //! Isolates a service that crashes the process. A service's inputs never become dead letters, because all
 //! replicas must apply the same inputs. Instead, the service fails and waits for an operator.
 //!
+//! A *place* is a handler and the sequence at which it runs. A *record* counts the crashes at a place, and
+//! outlives the process. A *marker* is a place that is written to a file in advance, so that the next start
+//! finds it even if the process was killed.
+//!
 //! A replay must stay fast, so a service writes one marker for its whole recovery rather than one for each
-//! input. Therefore a fatal signal identifies the input, but a kill doesn't.
+//! input. A fatal signal still identifies the input, because the signal handler writes the thread's place. A
+//! kill runs no signal handler, so it shows only that a recovery was running.
 
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -31,7 +36,7 @@ struct ServiceCrashes {
     /// No record forbids a handler to run at a higher sequence. Relaxed: the number only saves taking the
     /// records' lock, and it is stored before the service's threads start.
     last_culprit: AtomicI64,
-    /// The slot of the recovery's marker, while a recovery runs.
+    /// Where the recovery's marker is in the file of markers, while a recovery runs.
     recovery_slot: Mutex<Option<usize>>,
 }
 
@@ -56,6 +61,7 @@ impl ServiceCrashes {
 
     /// Returns the place that stands for the service's whole recovery, in markers and in records.
     fn recovery(&self) -> Place {
+        // A recovery has no sequence, so the negative number `Activity::Start` stands in for one.
         self.place(RECOVERY, Activity::Start as Sequence)
     }
 
@@ -99,6 +105,7 @@ impl ServiceCrashes {
         culprits.map(|it| it.place.sequence).max().unwrap_or(Sequence::MIN)
     }
 
+    /// Deletes this service's crash records for the places that `is_obsolete` selects.
     fn forget_if(&self, is_obsolete: impl Fn(Place) -> bool) {
         self.open.forget_if(self.pipeline, |record| is_obsolete(record.place));
     }
@@ -113,6 +120,7 @@ impl Isolation for ServiceCrashes {
         if place.sequence <= self.last_culprit.load(Ordering::Relaxed) {
             self.check(place)?;
         }
+        // Until `leave`, a fatal signal on this thread writes `place` to the file. Nothing is written now.
         signals::enter(&self.open.log, place);
         Ok(())
     }
@@ -121,10 +129,12 @@ impl Isolation for ServiceCrashes {
         signals::leave();
     }
 
+    /// Writes the recovery's marker. Fails if the process has ended too often during earlier recoveries.
     fn begin_recovery(&self) -> Result<(), String> {
         let mut slot = lock(&self.recovery_slot);
         let mut state = lock(&self.open.state);
         self.check_recovery(&state.records)?;
+        // `enter` checks the records only for sequences up to this one.
         self.last_culprit.store(self.highest_forbidden_sequence(&state.records), Ordering::Relaxed);
         // If the process ends during the recovery, the next start learns that from this marker in the file.
         if slot.is_none() {
@@ -133,16 +143,20 @@ impl Isolation for ServiceCrashes {
         Ok(())
     }
 
+    /// Clears the recovery's marker. Does nothing if that has happened already.
     fn end_recovery(&self) {
         let Some(slot) = lock(&self.recovery_slot).take() else { return };
         self.open.clear_marker(&mut lock(&self.open.state), slot);
+        // The process has survived this recovery, so its crashes during earlier ones no longer count.
         self.forget_if(|place| place == self.recovery());
     }
 
+    /// Lets every handler run again, because an operator has restarted the service.
     fn allow_all(&self) {
         self.forget_if(|_| true);
     }
 
+    /// Lets the handlers save their states again, because an operator has requested a snapshot.
     fn allow_snapshots(&self) {
         self.forget_if(|place| place.sequence == Activity::Save as Sequence);
     }

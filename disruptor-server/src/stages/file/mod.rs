@@ -2,6 +2,9 @@
 //!
 //! An event counts as handled only if its line was just written to a file that still exists, or was found in
 //! one of the stage's own files. If another process changes the current file, the stage starts a new file.
+//!
+//! The *ledger* is the list of the files that the stage has created. A `Stamp` identifies an event by its
+//! sequence and its time.
 
 mod ledger;
 mod recovery;
@@ -49,6 +52,7 @@ impl<'a> Kind<'a> for &'a FileStage {
     fn build(&self, context: &Context<'_>) -> Recipe {
         let location = locate(self, context);
         let stage = FileStage::clone(self);
+        // `Files::open` uses this consumer to check that the events in the existing files are this stream's.
         let events = Mutex::new(context.stream.consumer(Start::Live));
         Recipe::new(move || {
             Files::open(location.clone(), &stage, &mut lock(&events)).map_err(|error| {
@@ -85,12 +89,14 @@ fn locate(stage: &FileStage, context: &Context<'_>) -> Location {
     } else {
         own.join(format!("{name}.ledger"))
     };
+    // If the stage has handled events but has no ledger, an older version of the server wrote its files.
     let has_run = context.stream.consumers().iter().any(|it| it.name == name && it.position > 0);
     let is_private = stage.directory.is_none();
     Location { directory, ledger, home: context.directory.to_owned(), owner, is_private, has_run }
 }
 
-/// Whether the stream has this event. Returns `None` if retention has removed its sequence.
+/// Whether the stream's event at the stamp's sequence also has the stamp's time, and so is the same event.
+/// Returns `None` if retention has removed that sequence.
 fn is_in_stream(events: &mut Consumer, stamp: &Stamp) -> io::Result<Option<bool>> {
     events.seek(Start::At(stamp.sequence)).map_err(io::Error::other)?;
     match events.try_next() {
@@ -100,8 +106,8 @@ fn is_in_stream(events: &mut Consumer, stamp: &Stamp) -> io::Result<Option<bool>
     }
 }
 
-/// Cuts off whatever follows a file's last complete line, and returns where that line ends. If the line is
-/// another program's, the file stays as it is.
+/// Cuts off whatever follows a file's last complete line, and returns where that line ends. If that complete
+/// line isn't an event, the file stays as it is.
 fn remove_incomplete_line(file: &File) -> io::Result<End> {
     let end = find_end(file)?;
     // The stage writes only events, so any other complete line is another program's.
@@ -194,7 +200,10 @@ impl Current {
 }
 
 impl Files {
+    /// Opens the ledger, and reopens the newest file to append to it, if that is possible.
     fn open(location: Location, stage: &FileStage, events: &mut Consumer) -> io::Result<Self> {
+        // The ledger drops files whose events aren't in the stream: those of an earlier pipeline with the
+        // same name, and those whose events were lost in a failover.
         let ledger = Ledger::open(location, |stamp| is_in_stream(events, stamp))?;
         // Seek away from the old events, so that the consumer closes their segment and retention can remove
         // it.
@@ -205,6 +214,7 @@ impl Files {
         };
         let last = current.as_ref().map(|current| current.last);
         tracing::debug!(directory = %ledger.directory().display(), last, "a file stage has opened its files");
+        // Each line needs its event's sequence and time, by which the stage recognises it later.
         let is_bare = false;
         Ok(Self {
             // If the last event is unknown, any event may be in the older files.
@@ -222,6 +232,7 @@ impl Files {
         })
     }
 
+    /// Returns a failure that is retried without limit, because the event isn't at fault.
     fn failed(&self, error: &io::Error) -> Failure {
         Failure::Wait(format!("cannot write to {}: {error}", self.ledger.directory().display()))
     }
@@ -239,13 +250,14 @@ impl Files {
     fn take_search(&mut self, sequence: Sequence) -> Search {
         match self.search.take() {
             Some(search) if search.position < sequence => search,
-            // A search only moves forward, so a batch that is retried needs a new one too.
+            // A search only moves forward, so it can't be reused when a retried batch goes back to an earlier
+            // event. Search the files that may have `sequence` or later events.
             _ => Search::new(self.ledger.since(sequence)),
         }
     }
 
-    /// `search` has just looked for `sequence`. This keeps it for the next event, unless no later event can
-    /// be in the files.
+    /// Keeps `search`, which has just looked for `sequence`, for the next event. Drops it if the files can't
+    /// have any later event.
     fn prepare_next_search(&mut self, search: Search, sequence: Sequence) {
         if search.has_ended() {
             // The search has read all files, so events after `sequence` can't be in them.
@@ -281,6 +293,7 @@ impl Files {
         };
         current.append(&self.buffer)?;
         current.last = self.newest;
+        // If these events are delivered again after a failure, `take` must search the files for them.
         self.maybe_written_up_to = self.maybe_written_up_to.max(self.newest);
         Ok(())
     }
@@ -303,7 +316,8 @@ impl Handler for Files {
 
     fn is_full(&self) -> bool {
         let length = self.current.as_ref().map_or(0, |current| current.length);
-        // The batch after a full file goes to a new file.
+        // A batch must fit the room left in the current file. If that file is full, the batch goes to a new
+        // file, and has all of its room.
         let room = if length < self.rotate_bytes { self.rotate_bytes - length } else { self.rotate_bytes };
         self.buffer.len() as u64 >= room.min(MAX_BATCH_BYTES as u64)
     }
@@ -340,7 +354,8 @@ impl Handler for Files {
         }
         let first = Stamp::of_line(&self.buffer).expect("each line begins with sequence and time");
         if !self.can_append(first.sequence) {
-            // Close the current file, so that `append_buffer` creates a new one.
+            // Close the current file, so that `append_buffer` creates a new one. Sync it first, because later
+            // syncs cover only the new file.
             self.sync()?;
             self.current = None;
         }

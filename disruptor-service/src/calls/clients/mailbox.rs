@@ -24,10 +24,12 @@ impl<R> Mailbox<R> {
         Self(Mutex::new(Inner { replies: Vec::new(), is_closed: false, waker: None }))
     }
 
-    /// Stores one reply for each of several consecutive calls. `number` and `sequence` are the first call's.
+    /// Stores one reply for each of several consecutive calls. The first call has the client's call number
+    /// `number`, and the log's sequence `sequence`. Both rise by one with each reply.
     pub(crate) fn add(&self, number: u64, sequence: Sequence, replies: impl Iterator<Item = R>) {
         let answers = (sequence..).zip(replies).map(|(sequence, reply)| Answer::new(sequence, reply));
-        // `answers` must come first. Otherwise `zip` would take one number too many, which could overflow.
+        // `answers` must come first, because `zip` advances its first iterator before it notices that the
+        // second has ended. Taking one number too many from `number..` could overflow.
         let numbered = answers.zip(number..).map(|(answer, number)| (number, answer));
         self.change(|inner| inner.replies.extend(numbered));
     }
