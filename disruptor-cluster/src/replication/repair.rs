@@ -1,4 +1,8 @@
-//! What both backends need to repair a damaged replica from another one. Everything here waits for the disk.
+//! What both backends, Raft and NATS, need to repair a damaged replica from another one. Everything here
+//! waits for the disk.
+//!
+//! A `Salvage` reads what is left of a damaged journal. A `Gap` is a damaged part of that journal, and a
+//! `Patch` fills the gap with events from another replica.
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -22,8 +26,9 @@ pub(crate) enum Part {
 }
 
 impl Part {
+    /// Returns the part that has the damaged file. `stream` is the stream's directory.
     pub(crate) fn of(stream: &Path, damage: &Damage) -> Self {
-        // The stream names its files by their absolute paths.
+        // `damage.path` is absolute, so the directory must be absolute too for the comparisons.
         let stream = std::path::absolute(stream).unwrap_or_else(|_| stream.to_owned());
         match ConsumerFiles::owner(&stream, &damage.path) {
             Some(consumer) => Self::Consumer(consumer.to_owned()),
@@ -68,20 +73,25 @@ pub(crate) fn is_loss(error: &JournalError) -> bool {
     }
 }
 
-/// Like [`Salvage::open`], for a caller that decides by [`is_loss`] whether to give up data.
+/// Like [`Salvage::open`], but doesn't report a missing journal if its files merely can't be opened, as when
+/// the process is out of file descriptors. That matters to a caller that gives up data if [`is_loss`] is true
+/// for the error.
 pub(crate) fn open_salvage(journal: &Path) -> Result<Salvage, JournalError> {
     match Salvage::open(journal) {
         Err(JournalError::NoJournal { .. }) => {}
         opened => return opened,
     }
-    // A salvage also finds no journal if it can't open the files, whatever the cause. A reader names it.
+    // `Salvage::open` also returns `NoJournal` if it can't open the files, whatever the cause. So open a
+    // `Reader`, whose error names the real cause.
     match Reader::open_checked(journal, Check::Tail).err() {
         Some(error) if !is_loss(&error) => Err(error),
-        // The cause may have passed meanwhile.
+        // Either the data is really lost, or the cause has passed meanwhile. A second attempt tells which.
         _ => Salvage::open(journal),
     }
 }
 
+/// Returns a gap in the journal, or `None` if it finds none. The file in `damage` is a hint where to search.
+///
 /// Fails with [`ErrorKind::InvalidData`] if too little of the journal is left to tell where its gap is. After
 /// any other error, a later search may succeed.
 pub(crate) fn find_gap(journal: &Path, damage: &Damage) -> io::Result<Option<Gap>> {
@@ -97,6 +107,7 @@ pub(crate) fn find_gap(journal: &Path, damage: &Damage) -> io::Result<Option<Gap
 pub(crate) fn salvage_events(journal: &Path, from: Sequence) -> io::Result<Batch> {
     let mut batch = Batch::default();
     batch.begin(from);
+    // `read` continues for as long as this returns true.
     let add = |event: &[u8]| {
         batch.push(event);
         batch.size() < PAGE_BYTES
@@ -105,6 +116,7 @@ pub(crate) fn salvage_events(journal: &Path, from: Sequence) -> io::Result<Batch
     Ok(batch)
 }
 
+/// Begins to fill a gap. The journal is locked meanwhile, and changes only when the patch is finished.
 pub(crate) fn begin_patch(journal: &Path, gap: Gap) -> io::Result<Patch> {
     Salvage::open(journal).and_then(|salvage| Patch::begin(salvage, gap)).map_err(io::Error::other)
 }

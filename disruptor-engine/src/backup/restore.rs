@@ -44,6 +44,7 @@ fn create_journal(stream_directory: &Path, first: Sequence) -> Result<Journal, E
 
 /// Appends stored events, and syncs them after the last one.
 fn append(journal: &mut Journal, events: &[&[u8]]) -> Result<(), Error> {
+    // A joined event would share its frame with the next one, so that a crash keeps both or neither.
     let is_joined_to_next = false;
     for (index, event) in events.iter().enumerate() {
         let is_last = index + 1 == events.len();
@@ -62,6 +63,7 @@ impl Restore {
         if directory.symlink_metadata().is_ok() {
             return Err(Error::io("create", &directory)(io::ErrorKind::AlreadyExists.into()));
         }
+        // Build the stream in a temporary sibling directory, which `finish` renames.
         let unfinished = Unfinished(directory.with_extension(format!("unfinished-{:x}", fastrand::u64(..))));
         let consumer_order = None;
         Ok(Self {
@@ -103,6 +105,8 @@ impl Restore {
                 Ok(())
             }
             Part::Timer(sequence, stored) => {
+                // Timers must be added first, because `append` removes a timer when it sees the event that
+                // the timer has published.
                 self.timers.copy(*sequence, stored);
                 Ok(())
             }
@@ -114,6 +118,7 @@ impl Restore {
     /// # Errors
     /// Fails like [`add`](Self::add).
     pub fn save_note(&mut self, name: &str, value: &[u8]) -> Result<(), Error> {
+        // A note is stored as the snapshot of a consumer whose name has a reserved prefix.
         self.consumers.get_or_add(&format!("{NOTE_PREFIX}{name}"))?.save_snapshot(self.next_sequence(), value)
     }
 
@@ -128,6 +133,7 @@ impl Restore {
     /// # Errors
     /// Returns [`Error::Journal`] if the events can't be written.
     pub fn append(&mut self, events: &[&[u8]]) -> Result<(), Error> {
+        // An event may set a timer, or show that one has fired. Keep the pending timers up to date.
         for (sequence, event) in (self.next_sequence()..).zip(events) {
             self.timers.copy(sequence, event);
         }
@@ -151,7 +157,8 @@ impl Restore {
     /// # Errors
     /// Returns an [`Error`] if the stream can't be written, or if its directory was created meanwhile.
     pub fn finish(self) -> Result<(), Error> {
-        // Save the timers, so that opening the stream doesn't have to search all events for them.
+        // Save the timers, so that opening the stream doesn't have to search all events for them. `commit`
+        // sets the sequence up to which the saved file covers the events.
         self.timers.commit(self.journal.next_sequence());
         self.timers.save()?;
         self.journal.close()?;

@@ -1,4 +1,5 @@
-//! Reads a group's events, and caches the batches that contain its open events.
+//! Reads a consumer group's events, and caches the batches that contain its *open* events: those that the
+//! group has read, but hasn't finished.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -55,6 +56,7 @@ impl Letters {
     /// letter for the event.
     fn load(&mut self, core: &StreamCore, sequence: Sequence) -> Result<bool, ConsumeError> {
         let Some(letters) = DeadLetters::existing(core)? else { return Ok(false) };
+        // Bring the index `numbers` up to date with the dead letters that were added since the last call.
         letters.read(self.next, |letter| {
             self.next = letter.number + 1;
             if letter.consumer == self.stage {
@@ -67,14 +69,15 @@ impl Letters {
     }
 }
 
-/// Loads the batch with this event into `consumer.batch`.
+/// Loads the batch with this event into `consumer.batch`. After an error, that batch is empty.
 fn load(consumer: &mut Consumer, sequence: Sequence) -> Result<(), ConsumeError> {
     if consumer.batch.get(sequence).is_some() {
         return Ok(());
     }
     consumer.next = sequence;
     if let Err(error) = consumer.load() {
-        // The next attempt must not continue from the old batch, whose successors may be gone.
+        // Forget the old batch. Otherwise `load_nearby` would read on from it, through events that retention
+        // may have removed.
         consumer.batch = Arc::default();
         return Err(error);
     }
@@ -116,7 +119,8 @@ impl Events {
         }
     }
 
-    /// Returns a batch that contains the committed event which the group reads for the first time.
+    /// Returns a batch that contains this event, which must be committed. It is for an event that the group
+    /// reads for the first time. The batch may be in the cache already, because of `read_ahead`.
     #[inline]
     pub(super) fn new_batch(&mut self, sequence: Sequence) -> Result<&Arc<Batch>, ConsumeError> {
         if self.ahead.batch.get(sequence).is_some() {
@@ -144,6 +148,7 @@ impl Events {
     /// If a cached batch contains this event, returns the batch's end, which is its key in the cache.
     #[inline]
     fn end_of_cached_batch(&self, sequence: Sequence) -> Option<Sequence> {
+        // A batch's end is the sequence after its last event, so find the first end above `sequence`.
         let (end, batch) = self.cache.range(sequence + 1..).next()?;
         if batch.first() <= sequence { Some(*end) } else { None }
     }
@@ -195,6 +200,8 @@ impl Events {
     /// follow that batch.
     fn may_read_ahead(&self) -> bool {
         let batch = &self.ahead.batch;
+        // Reading ahead only saves reopening the journal. If no file is open, the batch came from memory, and
+        // there is nothing to save.
         self.ahead.reads_files() && self.is_cached(batch) && batch.end() < self.ahead.limit()
     }
 
@@ -202,7 +209,8 @@ impl Events {
         self.cache.contains_key(&batch.end())
     }
 
-    /// Caches a batch if there is room.
+    /// Adds a batch to the cache. If the cache is then too large, the batches with the highest sequences are
+    /// dropped, which may include this one.
     fn keep(&mut self, batch: Arc<Batch>) {
         self.cached_bytes += batch.held_bytes();
         if let Some(replaced) = self.cache.insert(batch.end(), batch) {
@@ -259,7 +267,7 @@ impl Events {
         self.behind.release();
     }
 
-    /// Frees all buffers.
+    /// Frees all buffers, the cache and its reserved memory, and the index of the dead letters.
     pub(super) fn release(&mut self) {
         self.ahead.release_memory();
         self.behind.release_memory();

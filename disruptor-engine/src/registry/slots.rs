@@ -18,6 +18,7 @@ const HEAD_BYTES: usize = 16;
 /// Writes are padded to this size, so that most syncs needn't record a new file size.
 const BLOCK_BYTES: usize = 4096;
 
+/// The two files of a saved state. They have nothing to do with the slots of a ring.
 #[derive(Debug)]
 pub(super) struct Slots {
     directory: PathBuf,
@@ -33,6 +34,8 @@ struct Save<'a> {
 }
 
 impl Slots {
+    /// Reads both files to find the counter of the last complete save. The counter is 0 if neither file is
+    /// intact.
     pub(super) fn open(directory: &Path) -> Result<Self, Error> {
         let (first, first_bytes) = LazyFile::read(&path(directory, 0))?;
         let (second, second_bytes) = LazyFile::read(&path(directory, 1))?;
@@ -49,8 +52,8 @@ impl Slots {
         };
         match decode(&bytes) {
             Some(save) => Ok(Some(save.contents.to_vec())),
-            // No save has completed, so `current` is file 0. A torn first save leaves that file empty,
-            // because it goes to file 1.
+            // No file is intact, so `current` is file 0. The first save goes to file 1, so an empty file 0
+            // means that nothing was saved, or that the first save was torn.
             None if self.writes == 0 && bytes.is_empty() => Ok(None),
             None => Err(Error::Damaged { path: current, reason: "its checksum is wrong" }),
         }
@@ -59,8 +62,8 @@ impl Slots {
     /// Saves the contents durably.
     pub(super) fn write(&mut self, contents: &[u8]) -> Result<(), Error> {
         self.write_next_file(contents)?;
-        // The first save also goes to the other file, to allocate its space. A group can then save
-        // acknowledgements on a full disk, which lets retention free the disk.
+        // The first save also goes to the other file, to allocate its space. A consumer group can then save
+        // its acknowledgements even on a full disk, which lets retention remove events.
         if self.writes == 1 {
             self.write_next_file(contents)?;
         }
@@ -83,7 +86,8 @@ impl Slots {
     }
 }
 
-/// Returns the index of a file that has lost a save, which may have been the last one.
+/// Checks the bytes of both files, and returns the index of a file that should hold a save but is empty or
+/// damaged. That file may have held the newest save. Returns `None` if no save is missing.
 pub(super) fn find_lost(files: [&[u8]; 2]) -> Option<usize> {
     // An empty or damaged file has no counter.
     match files.map(decode_counter) {
@@ -100,6 +104,7 @@ pub(super) fn is_intact(bytes: &[u8]) -> bool {
     decode(bytes).is_some()
 }
 
+/// Returns the file to which the save with the counter `writes` goes: file 0 if it is even, else file 1.
 fn path(directory: &Path, writes: u64) -> PathBuf {
     directory.join(format!("snapshot.{}", writes % 2))
 }

@@ -18,7 +18,8 @@ pub(super) async fn blocking<T: Send + 'static>(
     tokio::task::spawn_blocking(run).await.map_err(failed)
 }
 
-/// Waits until the notes that a request has saved are replicated, so that they survive a failover.
+/// Blocks until the notes that a request has saved are replicated, so that they survive a failover. After
+/// `NOTES_TIMEOUT`, it fails with an error that asks the client to retry.
 pub(super) fn wait_for_notes(hosted: &Hosted) -> Result<(), ApiError> {
     if hosted.pipeline.stream().wait_for_notes(NOTES_TIMEOUT) {
         return Ok(());

@@ -1,5 +1,7 @@
 //! What the stages of a pipeline do with an event. Each kind of stage is one module that implements [`Kind`].
 //!
+//! A *pointer* is a JSON pointer to a part of a definition. A *scoped token* may use only certain pipelines.
+//!
 //! | module | purpose |
 //! |---|---|
 //! | `filter`, `file`, `http`, `nats`, `route`, `exec`, `custom` | the kinds |
@@ -149,10 +151,12 @@ pub(crate) fn check(
 ) -> (Vec<Problem>, BTreeMap<String, PureStage>) {
     let mut problems = Vec::new();
     let mut pure = BTreeMap::new();
+    // Report it if the pipelines would publish to each other in a cycle.
     problems.extend(environment.neighbours.check(definition).err());
     for (name, stage) in &definition.stages {
         let kind = kind(stage);
         let mut check = Check::new(environment, name);
+        // Reject secrets that are only the placeholder `***`.
         check.secrets(&kind.secrets());
         kind.check(&mut check);
         let stage_pointer = format!("/stages/{name}/{}", kind.name());
@@ -164,7 +168,8 @@ pub(crate) fn check(
     (problems, pure)
 }
 
-/// Returns how to create a stage of a definition that has passed [`check`].
+/// Returns how to create a stage of a definition that has passed [`check`]. A dry run, which only tries
+/// examples, must have no side effects. So most kinds are then replaced by a stage that passes every event.
 pub(crate) fn build(context: &Context<'_>) -> Recipe {
     let kind = kind_of(context.definition, context.name);
     if context.environment.is_dry_run && !kind.runs_in_dry_run() {
@@ -185,8 +190,9 @@ pub(crate) fn targets(definition: &Definition) -> BTreeMap<String, String> {
     targets
 }
 
-/// Returns the parts of a definition that a scoped token may not add. `covers` is the token's scope. A stage
-/// or input that is the same in `existing` is allowed, because the operator has put it there.
+/// Returns a problem for each part of a definition that a scoped token may not add. `covers` tells whether
+/// the token may use the pipeline with a given name. `existing` is the pipeline's current definition. A stage
+/// or input that is the same there is allowed, because the operator has put it there.
 pub(crate) fn check_scope(
     definition: &Definition,
     existing: Option<&Definition>,
@@ -248,6 +254,8 @@ pub(crate) fn to_stored(definition: &Definition) -> serde_json::Result<String> {
 /// Replaces each `***` in an edited definition with the secret at the same place in the original. A stage keeps
 /// its secrets only if its URL is unchanged. Otherwise, an editor could learn a secret by redirecting it.
 pub(crate) fn unmask(edited: &Definition, original: &Definition) -> serde_json::Result<Definition> {
+    // Convert both definitions to JSON with their secrets in clear text, so that pointers can address the
+    // secrets.
     let mut new = disruptor_api::with_secrets(edited)?;
     let old = disruptor_api::with_secrets(original)?;
     for (name, stage) in &edited.stages {
@@ -291,7 +299,7 @@ fn find_secret<'a>(original: &'a serde_json::Value, secret_pointer: &str) -> Opt
     original.pointer(&format!("{stage_pointer}/secret"))
 }
 
-/// Returns the JSON pointer to an entry of a map.
+/// Returns the JSON pointer to an entry of a map, such as `/stages/NAME`. It escapes the key as in RFC 6901.
 fn pointer(map: &str, key: &str) -> String {
     format!("/{map}/{}", key.replace('~', "~0").replace('/', "~1"))
 }

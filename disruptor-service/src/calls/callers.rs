@@ -1,4 +1,10 @@
 //! Who waits for which replies. A reply finds its caller by its position in the log.
+//!
+//! Single calls with consecutive sequences share a *block*: one `Promise` that holds all their answers. The
+//! block is *open* while further calls may join it.
+//!
+//! After a disk failure, the log reopens its journal, and reuses the sequences of the calls that were *lost*.
+//! A call's `Receipt` tells whether its journal has failed, and from which sequence on.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -40,8 +46,9 @@ impl<R> Caller<R> {
         self.next < self.end
     }
 
-    /// Takes this caller's share out of `replies`, whose first belongs to the call at `sequence`. That call
-    /// must not come after the caller's next one.
+    /// Passes on this caller's replies. The first of `replies` belongs to the call at `sequence`, which must
+    /// be at most `self.next`. Replies before `self.next` have no caller, and are dropped. Replies beyond the
+    /// caller's last call stay in `replies`.
     fn take_replies(&mut self, sequence: Sequence, replies: &mut impl ExactSizeIterator<Item = R>) {
         let calls_without_caller = (self.next - sequence) as usize;
         replies.by_ref().take(calls_without_caller).for_each(drop);
@@ -58,6 +65,8 @@ impl<R> Caller<R> {
             Target::Singles(promise) => promise.answer(first, replies),
             Target::Batch { promise, so_far } => {
                 so_far.extend(replies);
+                // A batch is answered only as a whole. If a disk failure has lost some of its calls,
+                // `remove_oldest` fails it instead.
                 let has_all_replies = self.next == self.end && !self.is_cut;
                 if has_all_replies {
                     let first_of_batch = self.end - so_far.len() as Sequence;
@@ -81,8 +90,8 @@ impl<R> Caller<R> {
         }
     }
 
-    /// Fails the single call at `refused` with `refusal`, if this caller waits for it. Does nothing for a
-    /// batch or a connection.
+    /// If this caller waits for the single call at `refused`, fails that call with `refusal`, and the
+    /// unanswered calls before it with `interrupted`. Does nothing for a batch or a connection.
     fn refuse_single(&mut self, refused: Sequence, refusal: &CallError, interrupted: &CallError) {
         let Target::Singles(promise) = &mut self.target else { return };
         if (self.next..self.end).contains(&refused) {
@@ -101,6 +110,7 @@ impl<R> Caller<R> {
                 promise.fail(all_remaining, error.clone());
             }
             Target::Batch { promise, .. } => promise.complete(Err(error.clone())),
+            // This ends the connection. Its client then connects again, and resends its unanswered calls.
             Target::Connection { mailbox, .. } => mailbox.close(),
         }
     }
@@ -188,6 +198,8 @@ impl<R> Callers<R> {
 
     /// Moves all callers of `later`, whose calls follow those of this list, to the end of this list.
     pub(crate) fn append(&mut self, later: &mut Self) {
+        // Close the open block of `later`, which starts the timeouts of its calls. No call can join that
+        // block once it has moved.
         later.seal();
         self.new.append(&mut later.new);
         self.retries.append(&mut later.retries);
@@ -217,7 +229,8 @@ impl<R> Callers<R> {
         for mut caller in std::mem::take(&mut self.new) {
             caller.cut_lost_calls();
             if caller.awaits_replies() {
-                // If its later calls are lost, `answer` fails them after its last reply.
+                // Its remaining calls are in the log, and still get replies. If it also has lost calls,
+                // `answer` fails those after the last reply.
                 self.new.push_back(caller);
             } else {
                 caller.fail(&CallError::lost());
@@ -260,7 +273,8 @@ impl<R> Callers<R> {
         }
     }
 
-    /// Fails all callers, mostly with `Interrupted`, which leaves open whether a call was applied.
+    /// Fails all callers. Calls and retries get `Interrupted`, which leaves open whether a call was applied.
+    /// Open connections are closed, and clients that are connecting get `Recovering`.
     ///
     /// `refused` is the sequence of a call that the service has skipped, and that certainly had no effect.
     /// Its retries get `Invalid` instead. So does its caller, if it was a single call.
@@ -274,6 +288,7 @@ impl<R> Callers<R> {
             caller.fail(&interrupted);
         }
         for Waiting { end, request, .. } in self.retries {
+            // A retry waits for the entries up to and including its original call.
             let retried_call = end - 1;
             let error = if Some(retried_call) == refused { &refusal } else { &interrupted };
             request.complete(Err(error.clone()));

@@ -40,8 +40,8 @@ pub(crate) type Outcome<T> = Result<Answer<T>, CallError>;
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Deadline {
     At(Option<Instant>),
-    /// This long after the call, which hasn't read the clock. It counts from the block's
-    /// [seal](Promise::seal), or from the first wait if that is earlier.
+    /// A timeout. To save reading the clock for each call, it doesn't count from the call itself. It counts
+    /// from when the block is [sealed](Promise::seal), or from the caller's first wait if that is earlier.
     After(Duration),
 }
 
@@ -57,15 +57,19 @@ impl Deadline {
     }
 }
 
+/// The outcomes of consecutive calls. A call's *index* is its place in the block. The outcomes arrive in that
+/// order: first the values, and then errors for the calls that get no value.
 struct Block<T> {
     /// The sequence of the first value.
     first: Sequence,
     /// The values that have arrived. Each caller takes its own.
     values: Vec<Option<T>>,
-    /// The errors of the calls that follow the values. Each has the index after its last call.
+    /// The errors of the calls that follow the values. One error covers a run of calls, and is stored with
+    /// the index after the last of them.
     errors: Vec<(usize, CallError)>,
-    /// Each with the index of its call.
+    /// The threads and tasks that wait, each with the index of its call.
     waiters: Vec<(usize, Waiter)>,
+    /// When the block stopped taking calls. Their timeouts count from then.
     sealed_at: Option<Instant>,
 }
 
@@ -132,7 +136,8 @@ impl<T> Promise<T> {
         Self { block: Arc::new(Mutex::new(block)), calls: 0, settled: 0 }
     }
 
-    /// Adds a call, whose sequence follows that of the previous one.
+    /// Adds a call to the block, and returns the handle with which its caller waits. The call's sequence must
+    /// follow that of the previous call.
     #[inline]
     pub(crate) fn add(&mut self, deadline: Deadline) -> Pending<T> {
         self.calls += 1;
@@ -167,7 +172,7 @@ impl<T> Promise<T> {
         self.settle(end - self.settled, |block| block.errors.push((end, error)));
     }
 
-    /// Answers the only request.
+    /// Gives the outcome to a promise that has only one call or query.
     pub(crate) fn complete(mut self, outcome: Outcome<T>) {
         match outcome {
             Ok(Answer { sequence, value }) => self.answer(sequence, [value].into_iter()),
@@ -175,7 +180,8 @@ impl<T> Promise<T> {
         }
     }
 
-    /// Stores the outcomes of this many calls, and wakes their callers.
+    /// Lets `store` add the outcomes of the next `calls` calls to the block, and wakes the callers that wait
+    /// for them.
     fn settle(&mut self, calls: usize, store: impl FnOnce(&mut Block<T>)) {
         if calls == 0 {
             return;
@@ -265,6 +271,7 @@ impl<T> Future for Pending<T> {
             Progress::Waiting { deadline: None } => return Poll::Pending,
             Progress::Waiting { deadline: Some(deadline) } => deadline,
         };
+        // The block wakes this task when the answer arrives. Also poll a timer, to wake it at the deadline.
         let start_delay = || Delay::new(deadline.saturating_duration_since(Instant::now()));
         let delay = self.delay.get_or_insert_with(start_delay);
         Pin::new(delay).poll(context).map(|()| Err(CallError::Timeout))

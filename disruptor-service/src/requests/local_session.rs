@@ -1,4 +1,8 @@
 //! A session for a gateway that runs in the service's own process.
+//!
+//! A *gateway* is the user's code that serves its clients by a protocol of its own. The session numbers its
+//! calls, and keeps each input until the reply is received. A recovery of the service ends the session's
+//! connection, so the session then opens a new one, and sends the unanswered calls again.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -42,12 +46,15 @@ pub struct LocalSession<D: Declaration> {
 }
 
 struct Inner<D: Declaration> {
+    /// What the next connection tells the service, so that it can resume the session.
     hello: Hello,
     /// `None` after a recovery has ended it.
     connection: Option<Connection<D>>,
-    /// The encoded inputs of the calls from the number `first` on, of which the connection has `sent`.
+    /// The encoded inputs of the calls whose replies haven't been received, the oldest first.
     unanswered: VecDeque<Vec<u8>>,
+    /// The number of the oldest call in `unanswered`.
     first: u64,
+    /// How many of those calls were sent on the current connection.
     sent: usize,
     replies: VecDeque<Result<Answer<D::Reply>, CallError>>,
     /// True once the gateway has closed the session. Every new connection then leaves too.
@@ -57,7 +64,8 @@ struct Inner<D: Declaration> {
 impl<D: Declaration> Inner<D> {
     /// Opens a new connection, to which all unanswered calls have yet to be sent.
     fn connect(&mut self, shared: &Arc<Shared<D>>) -> Result<(), CallError> {
-        // `since` is a sequence from before the oldest unanswered call. Without such a call, there is none.
+        // `since` is a sequence of the log from before the oldest unanswered call. It must be `None` if there
+        // is no such call.
         if self.unanswered.is_empty() {
             self.hello.since = None;
         }
@@ -67,6 +75,8 @@ impl<D: Declaration> Inner<D> {
         let Some(opened) = opened else { return Err(CallError::Recovering) };
         self.connection = Some(opened?);
         self.sent = 0;
+        // The calls of these replies are still in `unanswered`. They are sent again, and so get their replies
+        // again.
         self.replies.clear();
         Ok(())
     }
@@ -167,6 +177,7 @@ impl<D: Declaration> Inner<D> {
     ) -> Poll<Result<Delivery<D::Reply>, CallError>> {
         let Some(connection) = &mut self.connection else { return Poll::Pending };
         let resume = self.hello.session.as_mut().expect("it has asked for a session");
+        // Tell the connection which replies and messages the gateway has received.
         connection.acknowledge(self.first);
         connection.acknowledge_messages(resume.received);
         let polled = connection.poll_replies(context, |_, outcome| self.replies.push_back(outcome));
@@ -194,7 +205,7 @@ impl<D: Declaration> Inner<D> {
     /// Forgets the oldest unanswered call, which has got this outcome.
     fn finish_oldest_call(&mut self, shared: &Shared<D>, outcome: &Outcome<D::Reply>, max_calls: usize) {
         // A new connection needs `since`: a sequence of the log from before the remaining calls. This call's
-        // sequence will do, because they follow it in the log, however early they were sent.
+        // sequence will do, because the remaining calls follow this one in the log.
         if let Ok(answer) = outcome {
             self.hello.since = Some(answer.sequence);
         }
@@ -231,12 +242,13 @@ fn take_message_before<D: Declaration>(
     let messages_end = match next_reply {
         // Only the messages of earlier entries precede a reply.
         Some(Ok(answer)) => Some(answer.sequence),
-        // An error has no sequence, and comes first. No message lies below -1.
+        // An error has no sequence, and is delivered before any message. The limit -1 lets no message pass.
         Some(Err(_)) => Some(-1),
         // No reply is waiting, so any message that is due will do.
         None => None,
     };
     let mut taken = None;
+    // The callback returns this, so that only one message is read.
     let wants_more = false;
     connection.read_messages(messages_end, |number, message| {
         resume.received = number + 1;
@@ -262,10 +274,12 @@ impl<D: Declaration> LocalSession<D> {
             replies: VecDeque::new(),
             is_closing: false,
         };
+        // `flush` connects, which opens the session. Retry while the service is busy or recovering.
         let opened =
             Request::new(shared).retry(|_| inner.flush(shared).map(|connection| connection.session()))?;
         let reason = "the service has no sessions: call `sessions` or `on_session` on its builder".to_owned();
         let (session, _) = opened.ok_or(CallError::Invalid { reason })?;
+        // Later connections resume this session, instead of opening another.
         inner.hello.session = Some(Resume { session: Some(session), ..Resume::default() });
         Ok(Self { shared: Arc::clone(shared), session, inner: Mutex::new(inner) })
     }
@@ -317,6 +331,7 @@ impl<D: Declaration> LocalSession<D> {
         inner.is_closing = true;
         // An error means that the service is recovering or has stopped.
         drop(inner.flush(&self.shared));
+        // Wake a sender that waits for room, so that it fails with `SessionClosed`.
         self.shared.gate.changed.notify(usize::MAX);
     }
 }

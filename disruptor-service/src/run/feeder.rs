@@ -3,16 +3,25 @@
 //!
 //! The feeder also moves the ring's stage `replicate`, which passes a slot once its entry is committed. So on
 //! the live leader, calls can enter the ring as soon as they are synced, for the stages that don't wait for
-//! it.
+//! `replicate`. Such a slot is *ahead* of the commit.
 //!
 //! A new leader may replace an entry that isn't committed, so these rules keep such an entry from having any
 //! result:
 //!
 //! - Only the calls of clients run ahead of the commit. Every other entry acts when the sequencer reads it.
-//! - A marker waits until no slot is ahead, so a snapshot or an answer to a retry includes only committed
-//!   entries.
+//! - A requested marker waits until no slot is ahead, so a snapshot or an answer to a retry includes only
+//!   committed entries.
 //! - At most half of the ring is ahead. Only the feeder can release those slots, so it must never wait for
 //!   them.
+//!
+//! Other terms:
+//!
+//! - A *run* lasts from one recovery of the service to the next. It is *live* once this replica leads and has
+//!   replayed its log. The *ports* are the data that its stages share with the service's own threads.
+//! - A *side run* only lets stuck effects catch up, while the *main run* answers the calls.
+//! - A *marker* is a slot without an entry. It carries a request to the stages, or fills up a batch.
+//! - *Guests* are the stages that run on the feeder's thread.
+//! - The *sequencer* decodes entries into slots. Its `cursor.next` is the sequence after its last entry.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
@@ -55,9 +64,10 @@ pub(super) struct Feeder<D: Declaration> {
     pub(super) sequencer: Sequencer<D>,
     pub(super) handle: Arc<RunHandle>,
     pub(super) snapshot_hashes: Arc<Mutex<SnapshotHashes>>,
+    /// Hashes in the log before this sequence aren't compared, because a divergence there was accepted.
     pub(super) accepted_below: Sequence,
-    /// The first entry of this run after every skip. A standby may not have heard of a skip yet, and must
-    /// then find the fault by its own check.
+    /// The first entry of this run that comes after every skipped call. Only calls from here on are reported
+    /// as checked: a standby may not have heard of a skip yet, and must then find the fault by its own check.
     pub(super) checked_from: Sequence,
     /// The calls that some effect skips.
     pub(super) skipped_effects: Vec<Sequence>,
@@ -80,11 +90,12 @@ enum Asked {
 /// Where the stage `replicate` stands.
 #[derive(Default)]
 pub(super) struct Replicate {
-    /// Its progress word. Without the stage, only committed entries enter the ring.
+    /// Identifies the stage by its progress word. `None` if the ring has no such stage, and then only
+    /// committed entries enter the ring.
     word: Option<usize>,
     /// The number of slots that were published.
     published: Sequence,
-    /// The sequence in the log of each slot that it hasn't passed.
+    /// The sequence in the log of each slot that the stage hasn't passed.
     ahead: VecDeque<Sequence>,
     /// The log's committed sequence when the stage last moved.
     committed: Sequence,
@@ -144,8 +155,10 @@ impl Replicate {
 impl<D: Declaration> Feeder<D> {
     /// The feeder's thread. `guests` are the stages that this thread runs, too.
     pub(super) fn run(mut self, mut feed: Box<dyn Feed<D::Event>>, mut guests: Option<&mut Guests<'_>>) {
+        // Let the consumer also return entries that are synced, but not committed yet.
         self.consumer.read_ahead();
         let fed = self.feed(&mut *feed, &mut guests);
+        // `feed` is the ring's producer. Dropping it tells the stages that no more slots follow.
         drop(feed);
         self.release_remaining_slots(&mut guests);
         match fed {
@@ -159,6 +172,7 @@ impl<D: Declaration> Feeder<D> {
     /// Gives up if the feeder is told to stop, or if the log is closed.
     fn release_remaining_slots(&mut self, guests: &mut Option<&mut Guests<'_>>) {
         loop {
+            // Each request to the feeder sets the stopper. Reset it, or the wait below would end at once.
             self.handle.stopper.resume();
             let (committed, _) = self.consumer.ends();
             self.replicate.advance(committed, guests);
@@ -211,13 +225,14 @@ impl<D: Declaration> Feeder<D> {
                     if !self.publish_marker(feed, requests) {
                         return Ok(());
                     }
-                    // Only `advance` releases the marker's slot, so it must run before any wait.
+                    // The stages get the marker only when `advance` moves `replicate` past it. So on both
+                    // paths below, `advance` must run before the feeder waits for anything.
                     let committed_entries = self.peek_committed(committed)?;
                     if committed_entries == 0 {
                         // Skip `wait_for_work`. The next round calls `advance`.
                         continue;
                     }
-                    // `publish_turn` may wait for room in the ring.
+                    // Call `advance` now, because `publish_turn` may wait for room in the ring.
                     self.replicate.advance(committed, guests);
                     committed_entries
                 }
@@ -236,6 +251,7 @@ impl<D: Declaration> Feeder<D> {
     #[inline]
     fn report_checked_calls(&self) {
         if self.handle.ports.is_live.get() {
+            // The calls below `processed` have passed the collector, and so the check.
             self.consumer.set_checked(self.checked_from..self.shared.gate.processed());
         }
     }
@@ -299,7 +315,8 @@ impl<D: Declaration> Feeder<D> {
     fn wait_for_work(&mut self, committed: Sequence) -> Result<(), Failure> {
         let next = self.next_unpublished();
         let has_replicate_stage = self.replicate.word.is_some();
-        // Entries can run ahead only with that stage, and never past an entry that the feeder still holds.
+        // A newly synced entry is of use only if it might run ahead. That needs the stage `replicate`. And if
+        // the feeder holds an entry that can't enter the ring yet, no later entry can either.
         let waits_for_sync = has_replicate_stage && !self.holds_entry;
         let has_moved =
             |(now_committed, now_synced)| now_committed > committed || (waits_for_sync && now_synced > next);
@@ -316,7 +333,10 @@ impl<D: Declaration> Feeder<D> {
         half_ring: usize,
     ) -> Result<bool, RunError> {
         let turn = pace.next_turn(self.role(), Instant::now);
+        // Up to half of the ring may be held back by `replicate`. A batch takes at most the other half, so
+        // that it never waits for those slots.
         let is_open = self.publish(feed, waiting.min(half_ring).min(turn.max_entries))?;
+        // A standby yields between batches, so that it doesn't delay the threads that replicate.
         if is_open && turn.yields && waiting > turn.max_entries {
             thread::yield_now();
         }
@@ -335,8 +355,8 @@ impl<D: Declaration> Feeder<D> {
     }
 
     /// Returns true if the consumer's current entry may enter the ring before it is committed. Only the calls
-    /// of clients may, because other entries can take effect as soon as they are read. In a recovery no entry
-    /// may, so that no crash is blamed on an entry that a new leader may replace.
+    /// of clients may, because other entries can take effect as soon as they are read. And they may only on
+    /// the live leader, so that a recovery never blames a crash on an entry that a new leader may replace.
     fn may_run_ahead(&self) -> Result<bool, Failure> {
         if self.replicate.word.is_none() || !self.handle.ports.is_live.get() {
             return Ok(false);
@@ -347,6 +367,7 @@ impl<D: Declaration> Feeder<D> {
     /// Publishes one slot without an entry, which carries these requests. Returns false if the run is ending.
     fn publish_marker(&mut self, feed: &mut dyn Feed<D::Event>, requests: Requests) -> bool {
         assert!(self.replicate.ahead.is_empty(), "a marker follows only committed entries");
+        // The marker gets its sequence from the sequencer, so bring the sequencer up to date first.
         self.pass_skipped_events();
         let mut header = self.sequencer.marker();
         if requests.snapshot {
@@ -354,6 +375,8 @@ impl<D: Declaration> Feeder<D> {
             header.flags |= self.begin_snapshot(is_logged);
         }
         if let Some(due) = requests.due_calls {
+            // Ask the stages for their scheduled calls that are due by this time, which the field `timer`
+            // carries.
             header.timer = due;
             header.flags |= Header::ASKS_FOR_CALLS;
         }
@@ -381,13 +404,16 @@ impl<D: Declaration> Feeder<D> {
     /// false if the run is ending.
     fn publish(&mut self, feed: &mut dyn Feed<D::Event>, wanted: usize) -> Result<bool, RunError> {
         let Some(mut count) = self.prepare_batch(wanted)? else { return Ok(false) };
+        // The sequencer flags the entries from `strict_from` on, for which stricter rules on timers and
+        // outputs apply. That sequence may be set during the run, so copy it for each batch.
         self.sequencer.strict_from = self.handle.ports.strict_from.get();
         let first_entry = Entry::decode(&self.consumer.current().map_err(unreadable)?);
         if let Some(Entry::Call { origin: Origin::Timer { is_tentative, .. }, .. }) = first_entry {
             // A batch that begins with a scheduled call has only that call.
             count = 1;
-            // A tentative call is void if an earlier entry cancels it, or sets a timer that is due sooner. So
-            // the stages must handle the earlier entries first.
+            // A scheduled call is tentative if it was logged together with earlier calls. It is void if one
+            // of those cancels it, or sets a timer that is due sooner. So the stages must handle the earlier
+            // entries first.
             let earlier_entries_end = self.sequencer.cursor.next;
             if is_tentative && !self.wait_until(|| self.processed() >= earlier_entries_end) {
                 return Ok(false);
@@ -400,7 +426,8 @@ impl<D: Declaration> Feeder<D> {
     }
 
     /// Returns how many of the `wanted` entries the next batch may have, or `None` if the run is ending.
-    /// First, a side run waits for the main run, and a standby or a recovery reads the leader's decisions.
+    /// A side run first waits for the main run. A standby, or a leader that is recovering, first reads the
+    /// log's notes, in which a leader stores its manifest, its skips and its effects.
     #[inline]
     fn prepare_batch(&mut self, wanted: usize) -> Result<Option<usize>, RunError> {
         let ports = &self.handle.ports;
@@ -431,7 +458,8 @@ impl<D: Declaration> Feeder<D> {
         Some((processed_by_main_run() - current_entry).max(1) as usize)
     }
 
-    /// Checks the log's notes for a new manifest, skip or list of effects.
+    /// Reads the log's notes, in which a leader stores its manifest, the calls that it skips, and its list of
+    /// effects. Applies any change to this run, or fails if the run can't continue with it.
     fn follow_notes(&mut self, log: &Stream) -> Result<(), RunError> {
         let ports = &self.handle.ports;
         // Hold this lock during `effects::follow` too. Otherwise the supervisor could overwrite the result
@@ -444,8 +472,9 @@ impl<D: Declaration> Feeder<D> {
 
     /// Returns the sequence below which every entry has passed this run's collector.
     fn processed(&self) -> Sequence {
-        // This run may become a side run at any time, and the gate then shows another run's progress. So read
-        // the gate first: if this is no side run afterwards, the gate's value was its own.
+        // The gate, which admits the service's calls, stores the progress of the main run. This run may
+        // become a side run at any time, and the gate then shows another run's progress. So read the gate
+        // first: if this is no side run afterwards, the gate's value was this run's own.
         let at_gate = self.shared.gate.processed();
         let own_if_side_run = self.handle.ports.side_run.processed();
         own_if_side_run.unwrap_or(at_gate)
@@ -465,6 +494,7 @@ impl<D: Declaration> Feeder<D> {
     /// Fills the slots, starting with the consumer's current entry. Unused slots become markers, also after
     /// an entry has failed.
     fn fill(&mut self, mut slots: Batch<'_, Slot<D::Event>>) -> Result<(), Failure> {
+        // The first slot takes the entry that the feeder holds.
         self.holds_entry = false;
         self.replicate.published += slots.len() as Sequence;
         let mut last_call = None;
@@ -477,8 +507,9 @@ impl<D: Declaration> Feeder<D> {
     }
 
     /// Fills slots with entries, until an entry fails or none is left for this batch. The slot at which it
-    /// stops becomes a marker, and the later slots stay in `slots`. `last_call` tracks the latest call, which
-    /// the caller must mark as the end of the effects' batch.
+    /// stops becomes a marker, and the later slots stay in `slots`. `last_call` is left at the header of the
+    /// last call. The caller must flag that call, so that effects which work in batches complete their work
+    /// there.
     #[inline(always)]
     fn fill_with_entries<'s>(
         &mut self,
@@ -521,8 +552,10 @@ impl<D: Declaration> Feeder<D> {
         self.note_slot();
     }
 
-    /// Keeps `last_call` at the latest call, and ends the effects' batch early before a snapshot, or before
-    /// a call that an effect skips. `header` belongs to the slot that was just filled.
+    /// Keeps `last_call` at the latest call. `header` belongs to the slot that was just filled.
+    ///
+    /// An effect that works in batches completes its work at a call with the flag `ENDS_BATCH`. This sets
+    /// that flag on the previous call if the new slot is a snapshot, or a call that an effect skips.
     #[inline(always)]
     fn track_effect_batch<'s>(&self, header: &'s mut Header, last_call: &mut Option<&'s mut Header>) {
         if header.is_call() {
@@ -541,6 +574,7 @@ impl<D: Declaration> Feeder<D> {
     /// Makes `replicate` hold back the slot that was just filled, unless its entry is committed.
     #[inline(always)]
     fn note_slot(&mut self) {
+        // A marker has the sequence of the entry before it, so it is held back together with that entry.
         let sequence_of_slot = self.sequencer.cursor.next - 1;
         if sequence_of_slot >= self.replicate.committed {
             self.replicate.ahead.push_back(sequence_of_slot);
@@ -581,6 +615,8 @@ impl<D: Declaration> Feeder<D> {
         }
         let Some(entry) = entry else { return Err(Failure::unknown_entry(sequence)) };
         let ports = &self.handle.ports;
+        // `confirm` replaces a scheduled call with a tick if earlier entries have cancelled it, or have set a
+        // timer that is due sooner. It returns any other entry unchanged.
         self.sequencer.fill(slot, Stamp::of(&event), ports.confirm(entry))?;
         match entry {
             // These two queue details for the collector, and the flag tells it to take them.
@@ -607,8 +643,9 @@ impl<D: Declaration> Feeder<D> {
         Ok(true)
     }
 
-    /// Tells an effect that the log has its follow-up call with this cause. Does nothing if this build
-    /// doesn't have the effect.
+    /// Records that the log has a follow-up call: a call that an effect has made to its own service. `cause`
+    /// says for which entry the effect made it. If the effect runs again for that entry, the leader then
+    /// doesn't log the call twice. Does nothing if this build doesn't have the effect.
     #[inline]
     fn note_follow_up(&self, effect: u64, cause: Cause) {
         let Some(index) = self.effect_origins.iter().position(|known| *known == effect) else { return };
@@ -624,6 +661,8 @@ impl<D: Declaration> Feeder<D> {
         if accepts_divergence {
             return Ok(());
         }
+        // Up to this sequence, the run's snapshots needn't equal the leader's. It is the highest sequence if
+        // the run's states may differ from the leader's altogether.
         let compared_after = lock(&self.handle.watch).first_compared_snapshot();
         let snapshot_end = hash.next;
         let may_differ_from_leader = snapshot_end <= compared_after;
@@ -658,6 +697,8 @@ impl<D: Declaration> Feeder<D> {
         // snapshot, because the others are taken while no call is accepted.
         let uses_replay = is_logged && self.prefers_replay_to_clone();
         ports.is_snapshot_replayed.set(uses_replay);
+        // Send the feeder's part to the thread that writes the snapshot. The stages send their parts when
+        // they reach the slot.
         ports.contribute(Part::Begin {
             cursor: self.sequencer.cursor,
             continued: self.sequencer.continued(),
@@ -675,6 +716,7 @@ impl<D: Declaration> Feeder<D> {
         if !ports.is_live.get() {
             return false;
         }
+        // A service whose stages run in several processes always clones.
         let has_one_process = ports.peers.get().is_none();
         has_one_process && lock(&ports.clone_cost).needs_replay(ports.usage())
     }

@@ -1,4 +1,7 @@
 //! Removes the steps that aren't needed to reproduce a fault.
+//!
+//! A *slow check* is a step that takes real time: `pause`, `clock` or `process`. `Case::pauses` is true if a
+//! case has any of them.
 
 use super::network::Run;
 use super::{Case, Counterexample, Fault, Report};
@@ -13,10 +16,11 @@ const MAX_RUNS: usize = 20_000;
 /// A run that pauses in real time counts as this many runs.
 const RUNS_PER_PAUSE: usize = MAX_RUNS / 12;
 
-/// Tries to remove ranges of steps, from large to small. A removal is kept if the same kind of fault still
-/// occurs.
+/// Shortens a counterexample by removing ranges of steps, from large to small. `run` runs each shorter case,
+/// and the removal is kept if the same kind of fault still occurs.
 pub(super) fn shrink(run: &Run<'_>, mut found: Counterexample) -> Counterexample {
     remove_passed_slow_checks(&mut found.case);
+    // The number of runs so far. `remove_ranges` gives up once it reaches `MAX_RUNS`.
     let mut cost = 0;
     let mut length = found.case.steps().div_ceil(2);
     while length > 1 {
@@ -51,7 +55,8 @@ fn remove_ranges(
 ) -> Counterexample {
     let mut end = found.case.steps();
     if found.case.pauses() {
-        // The last step is a slow check. It must stay, because the fault depends on it.
+        // The slow check is the last step, because `shrink` has removed the others. It must stay, because it
+        // is the step that shows the fault.
         end -= 1;
     }
     while end > 0 && *cost < MAX_RUNS {

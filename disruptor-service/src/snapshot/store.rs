@@ -77,11 +77,14 @@ pub(crate) fn newest_snapshot(log: &Stream) -> Result<Sequence, Failure> {
 struct Candidate {
     note: usize,
     age: Age,
+    /// The outputs up to the snapshot. Their count is the sequence of the next output.
     produced: Produced,
+    /// Where a reshard had last moved states to other workers, according to the snapshot.
     moved_at: Sequence,
 }
 
-/// Returns the usable snapshots, the newest first. Recovery reports those that are damaged.
+/// Returns the usable snapshots, the newest first. A snapshot is usable if its end lies within the log, so
+/// that a replay can continue from there. Damaged notes are left out, and recovery reports them.
 fn candidates(log: &Stream) -> Result<Vec<Candidate>, Failure> {
     let replayable = log.first_sequence().map_err(Failure::storage)?..=log.next_sequence();
     let mut candidates = Vec::new();
@@ -119,6 +122,8 @@ struct Stored {
 impl Store {
     pub(crate) fn open(log: &Stream) -> Result<Self, Failure> {
         let first = log.first_sequence().map_err(Failure::storage)?;
+        // `hold` is a named position that only keeps retention from removing entries. If it is new, it starts
+        // at `first`, and so keeps the whole log.
         let hold = log.position(&format!("{HOLD_PREFIX}snapshots"), first).map_err(Failure::storage)?;
         Ok(Self { log: log.clone(), hold, newest: None })
     }
@@ -131,7 +136,8 @@ impl Store {
         self.log.save_note(NOTES[note], bytes).map_err(Failure::storage)?;
         self.newest = Some(Stored { note, next });
         if let Some(previous) = previous {
-            // Let retention remove the entries that are needed neither by the previous snapshot nor for ids.
+            // Move the position from which retention keeps the log. The previous snapshot needs the entries
+            // that follow it, and the detection of retried calls may need earlier ones.
             let kept_from = previous.next.min(self.first_kept_for_ids(next));
             assert!(kept_from <= next, "retention keeps the entries that follow the new snapshot");
             self.hold.advance(kept_from);
@@ -148,8 +154,8 @@ impl Store {
     }
 
     /// Finds the newest usable snapshot in the notes. Returns `None` if there is none, if the notes can't be
-    /// read, or if one has an unknown format. The service can only be running with such a format if the
-    /// operator has set `ignore_snapshots`, so that snapshot may be overwritten.
+    /// read, or if a snapshot has an unknown format. `save` may then overwrite that snapshot, which is safe:
+    /// the service runs despite an unknown format only if the operator has set `ignore_snapshots`.
     fn read_newest(&self) -> Option<Stored> {
         let candidates = candidates(&self.log).ok()?;
         candidates.first().map(|newest| Stored { note: newest.note, next: newest.age.next })

@@ -1,4 +1,6 @@
-//! How a leader steps down gracefully.
+//! How a leader steps down gracefully: it closes its stream, waits until everything is committed, and then
+//! sends a *handover record*. The *log* is the one in JetStream, and `Leading::end` is the step-down in
+//! progress.
 
 use std::time::Duration;
 
@@ -8,7 +10,8 @@ use super::{Content, End, Leading};
 use crate::nats::node::Next;
 use crate::nats::record::Record;
 
-/// The most time that a leader takes to step down. A limit without an end would overflow its deadline.
+/// The most time that a leader takes to step down. Without this cap, a huge limit would overflow the
+/// deadline.
 const MAX_END_TIME: Duration = Duration::from_secs(3600);
 
 impl Leading<'_> {
@@ -21,10 +24,11 @@ impl Leading<'_> {
         if then == Next::Stop {
             end.then = then;
         }
+        // `close` consumes a handle, but closes the stream for all its handles.
         self.stream.clone().close();
     }
 
-    /// Returns what this node does after stepping down.
+    /// Returns what this node does after stepping down. By default, it reopens the stream as a standby.
     pub(super) fn after_end(&self) -> Next {
         self.end.as_ref().map_or(Next::Open, |end| end.then)
     }
@@ -45,8 +49,13 @@ impl Leading<'_> {
 
     /// Whether the log has everything from the closed stream, and all of its events are committed.
     fn is_everything_committed(&self) -> bool {
+        // `checkpoint.next` is the sequence after the last event in the log.
         let is_committed = self.stream.committed() >= self.checkpoint.next;
+        // `has_all` means that the closed stream was read to its end. The backlog has the unsent updates of
+        // the consumers.
         let is_all_sent = self.has_all && self.backlog.is_empty();
+        // Flights are records that JetStream hasn't acknowledged yet. `is_lost` means that a record was
+        // rejected or got no response.
         let has_all_arrived = self.flights.is_empty() && !self.is_lost;
         is_all_sent && has_all_arrived && is_committed
     }

@@ -1,5 +1,8 @@
 //! The list of pipelines, which is itself a replicated stream. Its events are [`Edit`]s in JSON, and each
 //! node folds them into the same list.
+//!
+//! To *fold* is to apply the edits in order. A *slot* is the list's entry for one pipeline name, and has
+//! nothing to do with a ring. Its *revision* identifies the edit that wrote it last.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -47,14 +50,16 @@ impl Folded {
             Edit::Put { name, listing, revision } => self.put(name, listing, revision, template),
             Edit::Delete { name, id } => self.delete(name, id, template),
             Edit::Found { group, founding } => {
-                // Only the first edit that says how a Raft group begins counts. Such edits aren't part of the
-                // list, so `has_changed` stays as it is.
+                // A founding says how a Raft group begins, such as with which voters. Only a group's first
+                // founding counts. Foundings aren't part of the list, so `has_changed` stays as it is.
                 self.foundings.entry(group).or_insert(founding);
             }
         }
     }
 
-    /// Declares a pipeline, provided that the slot of its name still has the expected revision.
+    /// Declares a pipeline, provided that the slot of its name still has the expected revision, where 0 means
+    /// no slot. Otherwise another edit has come first, and this one is ignored. The slot gets the revision
+    /// and the time of `template`.
     fn put(&mut self, name: String, listing: Listing, expected_revision: u64, template: Slot) {
         let revision = self.list.slots.get(&name).map_or(0, |slot| slot.revision);
         if revision == expected_revision {
@@ -63,8 +68,8 @@ impl Folded {
         self.has_changed = true;
     }
 
-    /// Records that the pipeline with this id is deleted. The slot of its name changes only if it still holds
-    /// that pipeline.
+    /// Records that the pipeline with this id is deleted. If the slot of its name still holds that pipeline,
+    /// the slot is marked as deleted, and gets the revision and the time of `template`.
     fn delete(&mut self, name: String, id: u64, template: Slot) {
         if let Some(slot) = self.list.slots.get_mut(&name)
             && slot.listing().is_some_and(|listing| listing.id == id)
@@ -76,6 +81,7 @@ impl Folded {
     }
 }
 
+/// Decodes an event of the list's stream. An edit that can't be decoded is taken to be from a newer version.
 fn decode_edit(payload: &[u8]) -> io::Result<Edit> {
     serde_json::from_slice(payload).map_err(|_| {
         io::Error::other("a newer version has changed the list of pipelines, so upgrade this server")
@@ -97,6 +103,7 @@ impl Host for Arc<Registry> {
     fn lead(&mut self) {}
 
     fn release(&mut self) {
+        // Every handle of the stream must be dropped, so wait for a running `fold`, which has a consumer.
         let _reading = lock(&self.reading);
         *lock(&self.stream) = None;
         // Forget the list too, because the stream that replaces this one may have different events.
@@ -124,7 +131,7 @@ impl Registry {
         Ok(lock(&self.folded).next >= end)
     }
 
-    /// On the leader, appends an edit and returns the sequence after it.
+    /// On the leader, appends an edit, waits for its commit, and returns the sequence after it.
     pub(crate) async fn publish(&self, edit: &[u8]) -> io::Result<Sequence> {
         let mut publisher = lock(&self.stream).as_ref().ok_or_else(closed)?.publisher();
         let receipt = publisher.try_publish(edit).map_err(io::Error::other)?;

@@ -1,4 +1,7 @@
-//! Lets a leader keep its place across a change of settings, which makes it reopen its replica.
+//! Lets a leader stay the leader across a change of settings. The change makes it close and reopen its
+//! replica, so the other replicas wait for it to stand for election again.
+//!
+//! A *group* is a Raft group, which a `Key` names. A `DiskId` identifies a node by its data directory.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -39,12 +42,13 @@ impl Returns {
     }
 
     /// Tells all connected nodes, and this one, to leave the group's next election to this node's replica,
-    /// which has led in `term`. A replica that misses the message may win instead, which costs only a
-    /// handover.
+    /// which has led in `term`. Errors are ignored: a replica that misses the message may win instead, which
+    /// costs only a handover.
     pub(crate) async fn announce(&self, endpoint: &Endpoint, key: &Key, term: u64) {
         self.expect(key.clone(), endpoint.identity.id(), term);
         let peers = endpoint.peers.all();
         let request = Request::Returning(key.clone(), term);
+        // Wait for the replies, but at most for the length of a leader's lease.
         join_all(peers.iter().map(|peer| timeout(endpoint.settings.lease, peer.link.call(&request)))).await;
     }
 

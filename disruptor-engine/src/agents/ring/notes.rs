@@ -1,5 +1,8 @@
 //! Metadata that an in-memory engine keeps for some messages. It is stored outside the slots, because slots
 //! are transferred between cores and should be as small as possible.
+//!
+//! Such metadata is called a *note* here, and is unrelated to a stream's notes. Each `last_*` field has the
+//! highest sequence with a note of its kind, so that most lookups needn't take a lock.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
@@ -78,6 +81,8 @@ impl Notes {
         self.last_sample.fetch_max(sequence, Ordering::Relaxed);
     }
 
+    /// Records that the message at this sequence is a control message for an agent, such as `Pause`. Forgets
+    /// the control messages that have left the ring.
     pub(crate) fn add_control(&self, sequence: Sequence, agent: &str, control: Control) {
         let mut controls = lock(&self.controls);
         controls.insert(sequence, (agent.to_owned(), control));
@@ -106,7 +111,7 @@ impl Notes {
         lock(&self.urgent).range(from..).next().copied()
     }
 
-    /// Whether one of these messages controls this agent.
+    /// Whether one of these messages is a control message for this agent.
     pub(crate) fn has_control(&self, agent: &str, sequences: Range<Sequence>) -> bool {
         self.last_control.load(Ordering::Relaxed) >= sequences.start
             && lock(&self.controls).range(sequences).any(|(_, (controlled, _))| controlled == agent)
@@ -118,6 +123,7 @@ impl Notes {
         let caused = &self.roots[sequence as usize % self.roots.len()];
         caused.root.store(root, Ordering::Relaxed);
         caused.sequence.store(sequence, Ordering::Relaxed);
+        // While this count is 0, `root` skips its lookup.
         self.caused_count.fetch_add(1, Ordering::Relaxed);
     }
 
@@ -139,7 +145,8 @@ impl Notes {
         next_sample.min(next_control)
     }
 
-    /// Returns how long before `now` a message was published, if it was sampled.
+    /// Returns how long before `now` a message was published, or `None` if it wasn't sampled for latency.
+    /// `now` is in nanoseconds after `started`.
     pub(crate) fn age(&self, sequence: Sequence, now: u64) -> Option<Duration> {
         if self.last_sample.load(Ordering::Relaxed) < sequence {
             return None;

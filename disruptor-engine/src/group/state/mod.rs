@@ -1,5 +1,9 @@
 //! A group's dispatcher, connected to the stream's events, the dead letters and the clock.
 //!
+//! The *dispatcher* decides which event goes to which worker. *Open* events are those that the group has
+//! read, but hasn't finished. A *run* is a period in which the group hands out leases, and each lease names
+//! its run. A run that has ended is *sealed*: its leases count only for the events below a certain sequence.
+//!
 //! | module | purpose |
 //! |---|---|
 //! | `pull` | leases events to a pull |
@@ -77,6 +81,8 @@ pub(super) struct GroupState {
 }
 
 impl GroupState {
+    /// Creates a group's state. `open` has its stored open events, the oldest first, and `head` has the rest
+    /// of the stored state. The open events enter the dispatcher later, in `refresh`.
     pub(super) fn new(
         core: &Arc<StreamCore>,
         name: &str,
@@ -108,6 +114,7 @@ impl GroupState {
         }
     }
 
+    /// Returns the time on the dispatcher's clock.
     fn now(&self) -> Millis {
         self.origin.elapsed().as_millis() as Millis
     }
@@ -131,11 +138,13 @@ impl GroupState {
 
     /// Completes loading the group, ends the leases whose time is up, and writes their dead letters.
     pub(super) fn refresh(&mut self) -> Result<(), GroupError> {
-        // These two steps do nothing once the group is fully loaded.
+        // Seal the run that was loaded from the files, and move the stored open events into the dispatcher,
+        // except those that retention has removed. Both steps do nothing once the group is fully loaded.
         self.seal_mirrored();
         self.skipping_missing(Self::load_open_events)?;
 
         let has_expired = self.dispatcher.expire(self.now());
+        // A higher `version` marks the state as needing a save.
         if has_expired {
             self.version += 1;
         }
@@ -157,11 +166,13 @@ impl GroupState {
         let skipped = self.unresolved.drain(..).filter(|(sequence, _)| *sequence < to).count();
         self.dispatcher.counts.skipped += skipped as u64;
         self.dispatcher.rewind(to);
+        // The new run may deliver events for which the earlier run has made dead letters already.
         let is_rerun = true;
         self.run = Run::new(is_rerun);
         self.sealed = Vec::new();
         self.is_inherited = false;
         self.version += 1;
+        // Free the cached events, and the memory that was reserved for the open events.
         self.release();
     }
 }

@@ -48,7 +48,8 @@ pub(super) struct Output {
     bytes: Vec<u8>,
     sent_bytes: usize,
     date: Date,
-    /// Whether the connection closes after the next response, or after the last one if that is already here.
+    /// Whether the connection closes once the buffered responses are sent. If it is set before a `push`, that
+    /// response says `connection: close`.
     pub(super) is_last: bool,
 }
 
@@ -57,6 +58,8 @@ impl Output {
         self.bytes.len() < MAX_BATCH_BYTES
     }
 
+    /// Adds a response to the buffer, without sending it. `now` only decides whether the cached `date` header
+    /// is renewed.
     pub(super) fn push(&mut self, answer: Answer, now: Instant) {
         match &answer {
             Answer::Json(text) => {
@@ -70,6 +73,8 @@ impl Output {
         }
     }
 
+    /// Adds an HTTP/1.1 response with the body `text` to the buffer. `now` only decides whether the cached
+    /// `date` header is renewed.
     fn push_parts<'a>(
         &mut self,
         status: StatusCode,
@@ -102,6 +107,8 @@ impl Output {
         into.extend_from_slice(text);
     }
 
+    /// Writes and flushes the buffered responses, and then empties the buffer. After `Pending`, the next call
+    /// continues where this one has stopped.
     pub(super) fn poll_send<S: AsyncWrite + Unpin>(
         &mut self,
         stream: &mut S,
@@ -117,6 +124,7 @@ impl Output {
             ready!(Pin::new(stream).poll_flush(context))?;
             self.sent_bytes = 0;
             self.bytes.clear();
+            // A large response may have grown the buffer. Keep only enough memory for ordinary batches.
             self.bytes.shrink_to(2 * MAX_BATCH_BYTES);
         }
         Poll::Ready(Ok(()))

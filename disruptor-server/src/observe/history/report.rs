@@ -1,4 +1,7 @@
 //! Converts the points to the response format, which has one series per metric and is ready for charting.
+//!
+//! A *point* holds the metrics of one interval. A *track* has the points of one stage, or of publishing, in
+//! two series: a fine one for the last hour, and a coarse one for the last day.
 
 use disruptor_api::{PipelineHistory, PipelineSummary, ServerHistory, Span, StageHistory, build};
 
@@ -31,7 +34,8 @@ impl Frame {
         // The oldest points are left out if they don't fill a step.
         let steps = stored_in_span / stored_per_step;
 
-        // `now` counts the points of the hourly series, and the daily series has fewer.
+        // `now` is the number of the last point in the hourly series. One point of the daily series spans
+        // `MERGED_POINTS` of those.
         let last_stored = if span == Span::Day { history.now / MERGED_POINTS } else { history.now };
         let first_stored = (last_stored + 1).saturating_sub(steps * stored_per_step);
         Self { span, first_stored, stored_per_step, steps }
@@ -70,6 +74,8 @@ impl Frame {
         let mut merged = vec![None::<Point>; self.steps as usize];
         for track in tracks.stages.values() {
             for (so_far, point) in merged.iter_mut().zip(self.points(track)) {
+                // `merge` also averages the rates, which means nothing across stages. The caller ignores
+                // them.
                 *so_far = Point::merge([*so_far, point].into_iter());
             }
         }
@@ -77,12 +83,14 @@ impl Frame {
     }
 }
 
+/// Returns one metric for each step, or `None` for a step without data.
 fn list(points: &[Option<Point>], value: impl Fn(&Point) -> f32) -> Vec<Option<f32>> {
     points.iter().map(|point| point.as_ref().map(&value)).collect()
 }
 
 /// Returns a latency for each step, or `None` for a step without data or without handled events.
 fn latencies(points: &[Option<Point>], value: impl Fn(&Point) -> f32) -> Vec<Option<f32>> {
+    // A point stores the latency 0 if no event was handled.
     points.iter().map(|point| point.as_ref().map(&value).filter(|latency| *latency > 0.0)).collect()
 }
 

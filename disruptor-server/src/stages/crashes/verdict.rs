@@ -3,6 +3,10 @@
 //! An event is dead-lettered only because of fatal signals on the stage's own thread. A kill doesn't prove
 //! that the event is at fault, because the kernel's OOM killer and an operator send the same signal. Repeated
 //! kills therefore only halt the stage, so no event is lost.
+//!
+//! A *kill* is any crash for which no stage has recorded a fatal signal. A `Place` is a stage and the event
+//! or activity that it was at. Stages record their places only after a first crash, so the list of running
+//! stages, `Crash::marked`, is usually empty for that crash.
 
 use std::cmp::Ordering;
 
@@ -65,6 +69,7 @@ pub(super) fn expire(records: &mut Vec<Record>, now: u64) {
     records.retain(|record| {
         let age = now.saturating_sub(record.time);
         match record.verdict {
+            // A halt lasts until an operator restarts the stage.
             Verdict::Halted => true,
             // The stage has got past the crash, so only its total of signals still matters.
             Verdict::Cleared => age < RELATED_SECONDS && record.stage_signals > 0,
@@ -98,19 +103,23 @@ fn judge_kill(records: &mut Vec<Record>, running: &[Place], now: u64) {
 fn judge_signal(records: &mut Vec<Record>, fatal: Place, running: &[Place], now: u64) {
     for &place in running.iter().filter(|place| place.id != fatal.id) {
         let mut bystander = carry_over(records, place, now);
+        // The verdict is at least `Suspect`, so this stage next runs alone. Earlier kills at this place still
+        // count.
         bystander.verdict = verdict_on_kills(bystander.kills);
         records.push(bystander);
     }
     let mut culprit = carry_over(records, fatal, now);
     culprit.signals += 1;
     culprit.stage_signals += 1;
+    // An empty list doesn't count as alone, because it only shows that no stage was recording its place.
     let ran_alone = *running == [fatal];
     culprit.verdict = verdict_on_culprit(&culprit, ran_alone);
     records.push(culprit);
 }
 
-/// Returns a new record for a crash at `place`, which isn't counted yet. The record takes over the counts of
-/// the stage's earlier record, which is removed from `records`.
+/// Returns a new record for a crash at `place`, and removes the stage's earlier record from `records`. The
+/// new record doesn't count this crash yet. It inherits the stage's total of signals, but the counts for the
+/// place only if the stage has crashed at that place last time too, and hasn't passed it since.
 fn carry_over(records: &mut Vec<Record>, place: Place, now: u64) -> Record {
     let mut record =
         Record { place, verdict: Verdict::Suspect, signals: 0, kills: 0, stage_signals: 0, time: now };

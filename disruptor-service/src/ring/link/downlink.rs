@@ -1,4 +1,9 @@
 //! The main process's end of the connection to a stage process.
+//!
+//! The main process owns the service's log, and a *stage process* runs some of the stages. The *ports* are
+//! the data that stages share with the service's own threads. Each process has its own ports, and the
+//! messages on the connection keep them in sync. A *run* lasts from one recovery of the service to the next,
+//! and is *live* once this replica leads and has replayed its log.
 
 use std::collections::HashMap;
 use std::fmt::Display;
@@ -103,6 +108,7 @@ pub(crate) fn lost(link: &Link, reason: &dyn Display) -> Failure {
     Failure::new(FailureKind::Process, format!("the process that runs `{}` is gone ({reason})", link.names))
 }
 
+/// Returns what a stage process must know about the run: its role, and the position of each effect.
 pub(crate) fn status(ports: &Ports) -> Status {
     Status {
         leads: ports.signals.leads.get(),
@@ -114,13 +120,15 @@ pub(crate) fn status(ports: &Ports) -> Status {
     }
 }
 
-/// Moves an effect to the position that its process has reported, and queues its follow-up calls.
+/// Records that an effect in a stage process has run for the calls below `next`. Queues its `follow_ups`,
+/// which are calls to its own service, for the supervisor to log.
 fn advance_effect(ports: &Ports, effect: usize, next: Sequence, follow_ups: Vec<FollowUpCall>) {
     let port = &ports.effects[effect];
     let has_follow_ups = !follow_ups.is_empty();
     if next <= port.next() && !has_follow_ups {
         return;
     }
+    // This also moves the effect's position towards `next`, as far as the queued calls allow.
     port.update_outbox(next, |outbox| outbox.calls.extend(follow_ups));
     if has_follow_ups {
         ports.signals.supervisor.wake();
@@ -159,7 +167,8 @@ impl Link {
         written
     }
 
-    /// Sends a query. If the link closes first, `complete` is dropped.
+    /// Sends a query to a worker in the stage process. `complete` is called when the answer arrives. If the
+    /// link closes first, `complete` is dropped without being called.
     pub(crate) fn ask(&self, worker: usize, name: &str, query: &[u8], complete: Complete) {
         let id = {
             let mut queries = lock(&self.queries);
@@ -186,8 +195,8 @@ impl Link {
         }
     }
 
-    /// Keeps the stage process informed of the run's status, of which it has last received `sent`. Returns
-    /// how soon to call this again, or `None` if the status can't change any more.
+    /// Sends the run's status if it differs from `sent`, the status that the stage process has last received.
+    /// Returns how soon to call this again, or `None` if the status can't change any more.
     fn report_status(&self, ports: &Ports, sent: &mut Status) -> Option<Duration> {
         // Once the replica is live, its status stays the same until the run ends.
         if sent.is_live {
@@ -216,12 +225,14 @@ impl Link {
     fn send_changed_status(&self, ports: &Ports, sent: &mut Status) {
         let current = status(ports);
         if current != *sent {
+            // Ignore a send error. It closes the connection, and the link's thread then ends the run.
             drop(self.send(&Down::Status(current.clone()), &[]));
             *sent = current;
         }
     }
 
-    /// Adds all messages that have arrived to the ports, without waiting for more.
+    /// Adds all messages that have arrived to the ports, without waiting for more. Fails the run if the
+    /// socket can't be read, or if an earlier send has failed.
     fn receive(&self, ports: &Ports) {
         match self.read(&mut lock(&self.inbox), ports) {
             // The link is broken once a send has failed, for example because the socket stayed full.
@@ -258,6 +269,7 @@ impl Link {
     /// before.
     fn append_available(&self, bytes: &mut Vec<u8>) -> io::Result<usize> {
         let start = bytes.len();
+        // Ask how many bytes the socket holds, so that `read_exact` doesn't block.
         let available = rustix::io::ioctl_fionread(&self.stream)? as usize;
         bytes.resize(start + available, 0);
         if let Err(error) = (&self.stream).read_exact(&mut bytes[start..]) {
@@ -297,6 +309,7 @@ impl Link {
                 ports.workers[worker].first_timer.set(first_timer);
                 ports.set_timers(worker, due, count);
             }
+            // The worker lists its scheduled calls that are due, for the supervisor to log.
             Up::Offer { worker, offer } => {
                 *lock(&ports.workers[worker].offer) = Some(offer);
                 ports.signals.supervisor.wake();
@@ -307,6 +320,8 @@ impl Link {
             Up::StateChunk { worker } => states.entry(worker).or_default().extend_from_slice(payload),
             Up::State { worker, pause, error } => {
                 let bytes = states.remove(&worker).unwrap_or_default();
+                // The snapshot's thread calls this closure to get the encoded state. The stage process has
+                // encoded it already.
                 let frozen = Box::new(|| error.map_or(Ok(bytes), Err));
                 ports.contribute(Part::State(FrozenState { worker, frozen, pause }));
             }
