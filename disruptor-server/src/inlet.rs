@@ -8,8 +8,9 @@ use std::time::Duration;
 use disruptor_decode::Part;
 use disruptor_engine::{CommitError, Message, PublishError, Publisher, Sequence};
 
-/// Stages and inputs store their positions well within this time. After a crash before that, they publish the
-/// events again, and the pipeline must still know their ids.
+/// How long retention must keep the events that an inlet publishes. Stages and inputs store their positions
+/// well within this time. If they crash before that, they publish the events again, and the pipeline must
+/// still know the ids to detect the duplicates.
 const RESEND_TIME: Duration = Duration::from_secs(5);
 
 /// Returns decoded events as messages.
@@ -135,7 +136,8 @@ impl Inlet {
         // ids of its stored events, so retention must keep them until the caller has stored its position.
         self.publisher.hold_retention(RESEND_TIME);
         let published = self.publisher.publish_batch(messages);
-        // The inlet may be unused for a long time, and must not keep the queue of an idle pipeline in memory.
+        // Free the publisher's buffers and its reference to the queue. The inlet may be unused for a long
+        // time, and must not keep the queue of an idle pipeline in memory. The next publish attaches again.
         self.publisher.detach();
         published.map_err(InletError::Refused)?.wait().map_err(InletError::Lost)
     }

@@ -1,4 +1,8 @@
 //! What a node does to its stream's directory while the stream is closed.
+//!
+//! The *checkpoint* is the file in that directory with the replication state that survives a restart.
+//! `REPLICATE` names the consumer whose position says which events are replicated. A replica is *blank* if it
+//! has no events, timers, dead letters or other consumers.
 
 use disruptor_engine::replica::{self, Source};
 use disruptor_engine::{ConsumeError, Sequence, Stream, files};
@@ -12,6 +16,8 @@ impl Node {
     /// Opens the stream as a standby. Under `quorum`, its events are committed only once replication confirms
     /// them.
     pub(super) fn open(&mut self) -> Result<Stream, Error> {
+        // With `share_retention`, the leader decides which events to remove. `room.apply` adds the options
+        // that let a replica with a full disk make room.
         let mut options = self.room.apply(self.options.clone().standby().share_retention(), &self.directory);
         if self.is_quorum() {
             options = options.commit_after(REPLICATE);
@@ -22,7 +28,8 @@ impl Node {
     /// Removes the events from `to` on. They are kept in `.cut` files.
     pub(super) fn cut(&mut self, to: Sequence) -> Result<(), Error> {
         match replica::cut(&self.directory, &self.options, to) {
-            // Retention has already removed every event below the truncation point.
+            // Retention has already removed every event below `to`, so no event would remain. Start over with
+            // an empty replica.
             Err(ConsumeError::Gone { .. }) => return self.reset(to),
             cut => cut?,
         }
@@ -46,19 +53,24 @@ impl Node {
 
     /// Removes the journal and the timers of a blank replica, so that it can begin again at another sequence.
     fn clear(&self) -> std::io::Result<()> {
-        // An earlier attempt to join may have brought timers that have fired since.
+        // An earlier attempt to join may have brought timers that have fired since, so remove the timers.
         let timers = self.directory.join("timers");
+        // The witness is a file that shows that `timers` was written. If it stayed, `timers` would count as
+        // lost.
         files::remove_witness(&timers)?;
         if timers.exists() {
             std::fs::remove_file(timers)?;
         }
-        // Half of a journal would count as damaged, so it is renamed first.
+        // Rename the journal before removing its files. A crash could otherwise leave half of a journal in
+        // place, which would count as damaged.
         std::fs::remove_dir_all(move_aside(&self.directory.join("journal"))?)
     }
 
     /// Creates an empty replica that starts at `first`, because the leader can't bring the existing replica
     /// up to date.
     pub(super) fn reset(&mut self, first: Sequence) -> Result<(), Error> {
+        // Read the checkpoint first, because `remove_replica` may move it aside. `emptied` keeps its term, so
+        // that the new replica won't follow a leader from an earlier term.
         let old_checkpoint = NatsCheckpoint::read(&self.directory, self.id)?;
         self.remove_replica()?;
         old_checkpoint.emptied(first).write(&self.directory)?;

@@ -5,6 +5,10 @@
 //! | a gap in the journal | it is filled | any replica with the same history |
 //! | a consumer, or the dead letters | they are moved aside, and fetched again | a leader |
 //! | anything else | the whole replica is moved aside, and fetched again | a leader that can send all its events |
+//!
+//! A *gap* is a range of events that damage has made unreadable. The *checkpoint* is the file with the
+//! replication state that survives a restart. `Node::rpc` sends requests to whichever node leads, and a
+//! `TermBeat` is what a leader's heartbeat says about its term.
 
 use std::io;
 use std::ops::Range;
@@ -73,6 +77,7 @@ impl Node {
     /// be fetched again, so that a pending truncation or reset is obsolete.
     pub(super) async fn heal(&mut self) -> Result<bool, Error> {
         let Some(file) = self.find_damaged_file() else { return Ok(false) };
+        // The node spaces out its attempts by this time.
         self.healing.attempted = Some(Instant::now());
         let cure = match self.find_cure(&file).await {
             Ok(cure) => cure,
@@ -81,7 +86,8 @@ impl Node {
                 return Ok(false);
             }
         };
-        // A failed cure isn't remembered, so the next attempt checks again that a leader can send the files.
+        // If this fails, the cure is dropped. The next attempt finds one anew, and so checks again that a
+        // leader can send the files.
         self.apply_cure(&cure, &file)?;
         self.report_cure(&cure, file.path());
         Ok(matches!(cure, Cure::Refetch))
@@ -101,9 +107,11 @@ impl Node {
             (Cure::Patched, _) => Ok(()),
             (Cure::Replace(part), _) => self.give_up_part(part),
             (Cure::Refetch, DamagedFile::OfStream(_)) => {
+                // Begin again with an empty replica, which then catches up from the leader's snapshot.
                 let first_sequence = 0;
                 self.reset(first_sequence)
             }
+            // `reset` would have to read the damaged checkpoint, so only move the directory aside.
             (Cure::Refetch, DamagedFile::Checkpoint(_)) => self.set_aside("its checkpoint is damaged"),
         }
     }
@@ -128,6 +136,7 @@ impl Node {
             DamagedFile::OfStream(damage) => self.find_cure_for_stream(damage).await,
             DamagedFile::Checkpoint(_) => {
                 let leader = self.listen_for_serving_leader().await.ok_or_else(no_leader)?;
+                // Give up this replica only if the leader has proved that it can send all events.
                 self.read_all(leader).await?;
                 Ok(Cure::Refetch)
             }
@@ -150,12 +159,14 @@ impl Node {
         if let Some(directory) = self.replaceable_directory(part) {
             return Ok(Cure::Replace(directory));
         }
+        // Give up this replica only if the leader has proved that it can send all events.
         self.read_all(leader).await?;
         Ok(Cure::Refetch)
     }
 
-    /// Waits up to a lease for the heartbeat of a leader that accepts events.
+    /// Waits for the heartbeat of a leader that accepts events, for up to one lease.
     async fn listen_for_serving_leader(&self) -> Option<TermBeat> {
+        // `serving_term` waits for half of the time that it is given.
         self.rpc.serving_term(2 * self.lease()).await.ok().flatten()
     }
 
@@ -171,12 +182,13 @@ impl Node {
         }
     }
 
-    /// Fetches and discards all of the leader's committed events, and fails if it can't send one. The leader
-    /// may have damage that it hasn't found yet, and this replica, which is about to be given up, may have
-    /// the only other copy.
+    /// Checks that the leader can send all of its committed events, by fetching and discarding them. This
+    /// comes before giving up this replica: the leader may have damage that it hasn't found yet, and this
+    /// replica may have the only other copy of those events.
     async fn read_all(&self, leader: TermBeat) -> io::Result<()> {
         let mut next = 0;
         while next < leader.committed {
+            // Reading everything can take long, so give way to a waiting command, such as `Stop`.
             if !self.commands.is_empty() || self.commands.is_closed() {
                 return Err(io::Error::other("a command has interrupted the attempt"));
             }
@@ -191,14 +203,18 @@ impl Node {
 
     /// Moves a damaged directory of the stream aside. The next catch-up from the leader fetches it again.
     fn give_up_part(&mut self, part: &Path) -> Result<(), Error> {
-        // Update the checkpoint first, because nothing else shows after a crash that the directory is
-        // missing. Until the replica has caught up from a snapshot, it has no say in elections.
+        // Update the checkpoint first, because after a crash nothing else would show that the directory is
+        // missing. Without a rank, the replica has no say in elections until it has caught up from a
+        // snapshot.
         let Some(mut checkpoint) = NatsCheckpoint::stored(self.directory())? else { return Ok(()) };
         checkpoint.forget_rank();
         checkpoint.needs_snapshot = true;
+        // This counts the replica's dead letters that are known to be in the NATS log. They may be what is
+        // moved aside.
         checkpoint.dead_letters = 0;
         checkpoint.write(self.directory())?;
-        // With its witness file still there, the moved directory would count as lost.
+        // The witness is a file that shows that the directory was written. If it stayed, the moved directory
+        // would count as lost.
         files::remove_witness(part).map_err(|error| self.failed(&error))?;
         if part.exists() {
             move_aside(part).map_err(|error| self.failed(&error))?;
@@ -206,6 +222,7 @@ impl Node {
         Ok(())
     }
 
+    /// Logs why a repair has failed, unless the last attempt has failed for the same reason.
     fn log_failed_repair(&mut self, failure: String) {
         if self.healing.failure.as_ref() != Some(&failure) {
             self.host.log(&failure);
@@ -220,12 +237,16 @@ impl Node {
         let journal = self.directory().join("journal");
         let gap = match repair::find_gap(&journal, damage) {
             Ok(Some(gap)) => gap,
-            // There is no gap, so the disk's failure was temporary. The journal is whole if it opens.
+            // There is no gap, so the disk's failure was temporary. The journal counts as whole if the last
+            // attempt to open the stream has succeeded.
             Ok(None) => return Ok(self.healing.opens),
+            // Too little of the journal is left to tell where its gap is.
             Err(error) if error.kind() == io::ErrorKind::InvalidData => return Ok(false),
             Err(error) => return Err(error),
         };
-        // Each event includes its time, so the event after the gap shows whether the history is the same.
+        // Only a replica with the same history may fill the gap. Each event includes its time, so a replica
+        // that has the same event right after the gap has the same history. Without an intact event there,
+        // nothing can be compared, and the gap can't be filled.
         let gap_end = gap.events().end;
         let after_gap = repair::salvage_events(&journal, gap_end)?;
         let Some(own_event) = after_gap.get(gap_end) else { return Ok(false) };
@@ -268,8 +289,8 @@ impl Node {
                 replicas.push(other);
             }
         }
-        // The loop misses a leader that runs an earlier release. So also ask through `self.rpc`, which
-        // addresses whichever node leads.
+        // The loop above misses a leader that runs an earlier release. So also ask through
+        // `self.rpc`, which addresses whichever node leads.
         let leader_history = match leader {
             Some(_) => compare_history(&self.rpc, term, sequence, own_event).await,
             None => History::Unknown,
@@ -317,6 +338,7 @@ async fn fetch_events(rpc: &Rpc, term: u64, events: Range<Sequence>) -> Option<B
     let response = download(rpc, &Ask::Stored { term, from: events.start, to: events.end }).await?;
     let Ok(Record::Events { first, lengths, bytes }) = Record::decode(&response) else { return None };
     let mut batch = Batch::default();
+    // `fill` leaves out the events below this sequence, so here it keeps all of them.
     let keep_from = first;
     fill(&mut batch, first, &lengths, &bytes, keep_from);
     Some(batch)

@@ -19,6 +19,7 @@ pub struct Replicate {
     publisher: Publisher,
     /// The maximum number of events that the stream accepts at once.
     ring: usize,
+    /// How long a batch may take from its first attempt to publish until its commit.
     limit: Duration,
     buffer: EncodeBuffer,
     /// The encoded events of the batch, and the end of each.
@@ -66,6 +67,8 @@ impl Replicate {
         Ok(())
     }
 
+    /// Commits the buffered events at the end of the pipeline's batch, or earlier if there are as many as the
+    /// stream accepts at once (`self.ring`).
     fn commit_if_due(&mut self, end_of_batch: bool) -> Result<(), Fatal> {
         let is_buffer_full = self.ends.len() == self.ring;
         if end_of_batch || is_buffer_full { self.commit().map_err(Fatal::new) } else { Ok(()) }
@@ -120,6 +123,8 @@ impl<E: Encode> Handler<E> for Replicate {
     }
 
     fn on_event(&mut self, event: &E, sequence: Sequence, end_of_batch: bool) -> HandlerResult {
+        // A retried batch is delivered again from its start. The events below `next` are already buffered or
+        // published, and must not be published twice.
         let is_redelivered = sequence < self.next;
         if !is_redelivered {
             self.add_event(event)?;

@@ -4,6 +4,9 @@
 //! background thread does most of that work in advance. If the index can't be written, lookups scan the rest
 //! of the journal instead. If the journal can't be written, they also search the committed events that only a
 //! write-ahead log has.
+//!
+//! The index stores only hashes of keys, so a *hit* is an event that may have the key. `Tail` is the handle
+//! for reading the journal. A parameter `slot` is the locked `Indexer::index`, and not a slot of a ring.
 
 use std::io;
 use std::ops::Range;
@@ -63,6 +66,7 @@ impl UpdateTrigger {
     pub(super) fn end_batch(&mut self, core: &Arc<StreamCore>) {
         if self.bytes >= UPDATE_INTERVAL_BYTES.min(core.options.segment_size) {
             self.bytes = 0;
+            // A stream without keys has an index only if a lookup, such as one by time, has created it.
             if self.has_keys || core.directory.join(index::DIRECTORY).exists() {
                 core.start_indexing();
             }
@@ -128,6 +132,7 @@ enum Attempt<T> {
 }
 
 impl StreamCore {
+    /// Starts the background thread, unless it is still running.
     fn start_indexing(self: &Arc<Self>) {
         let mut running = lock(&self.indexer.thread);
         if running.as_ref().is_none_or(JoinHandle::is_finished) {
@@ -149,23 +154,28 @@ impl StreamCore {
             match self.extend_index_and_pause(target) {
                 Ok(Progress::Behind | Progress::Overtaken) => {}
                 Ok(Progress::Complete) => {
-                    // A few new events are left to the next start, so that the thread doesn't run forever.
+                    // Go on only if many events have arrived meanwhile. A few are left for the thread's next
+                    // start, so that a trickle of events doesn't keep it running forever.
                     let new_events = indexable_end() - target;
                     if new_events <= few_events {
                         break;
                     }
                     target = indexable_end();
                 }
-                // The next lookup reports an error of the journal.
+                // An error of the journal is dropped here, because the next lookup runs into it and reports
+                // it.
                 Ok(Progress::Failed) | Err(_) => break,
             }
         }
+        // An idle stream keeps no index in memory. If the stream went idle while this thread was using the
+        // index, this thread must free it.
         if self.is_idle() {
             self.unload_index(&mut lock(&self.indexer.index));
         }
     }
 
-    /// Calls `extend_index`. If events were published meanwhile, it then pauses for the publishers' sake.
+    /// Calls `extend_index`. If events were published meanwhile, this then pauses, to leave CPU time and disk
+    /// bandwidth to the publishers. `join_indexer` ends the pause early.
     fn extend_index_and_pause(&self, target: Sequence) -> Result<Progress, Error> {
         let started = Instant::now();
         let next_at_start = self.next_sequence();
@@ -181,6 +191,7 @@ impl StreamCore {
     pub(super) fn join_indexer(&self) {
         let running = lock(&self.indexer.thread).take();
         if let Some(thread) = running {
+            // End the thread's pause between two steps, if it is in one.
             thread.thread().unpark();
             // A thread that panicked has already printed its message.
             let _ = thread.join();
@@ -201,8 +212,8 @@ impl StreamCore {
     fn unload_index(&self, slot: &mut Option<Box<Index>>) {
         if let Some(mut index) = slot.take() {
             let tail = self.tail();
-            // The fence prevents the save if another stream has taken over the directory. That loses nothing,
-            // because the index is only a cache.
+            // The fence skips the save if the directory has been opened again by another stream. A skipped
+            // save loses nothing, because the index is only a cache.
             let _ = self.consumers.fence.guard(|| {
                 index.save(&tail);
                 Ok(())
@@ -210,7 +221,7 @@ impl StreamCore {
         }
     }
 
-    /// Removes the index files of the events that retention has removed.
+    /// Removes the index files, called runs, of the events that retention has removed.
     pub(super) fn remove_expired_runs(&self) {
         let directory = self.directory.join(index::DIRECTORY);
         if directory.exists()
@@ -226,6 +237,8 @@ impl StreamCore {
         if let Some(index) = slot
             && index.is_outdated(tail)?
         {
+            // Save the buffered part of the index first, so that the load below needn't index those events
+            // again.
             index.save(tail);
             *slot = None;
         }
@@ -244,11 +257,13 @@ impl StreamCore {
         tail: &Tail,
         target: Sequence,
     ) -> Result<Progress, Error> {
-        // Another stream may own the directory of a closed stream.
+        // Once this stream is closed, another stream may have opened its directory, so write nothing there.
         if self.is_closed() {
             *slot = None;
             return Ok(Progress::Failed);
         }
+        // The fence runs the closure only while this stream owns the directory, and otherwise returns
+        // `Fenced`.
         let extended = self.consumers.fence.guard(|| self.load_and_extend_index(slot, tail, target));
         let progress = match extended {
             Ok(progress) => progress,
@@ -281,14 +296,17 @@ impl StreamCore {
         Ok(if index.end() < target { Progress::Behind } else { Progress::Complete })
     }
 
-    /// Indexes the events below `target`, and returns what `find` finds in the index. With `is_final`, a
-    /// result that satisfies it is returned even before all of these events are indexed.
+    /// Indexes the events below `target`, and returns what `find` finds in the index. If `is_final` is given,
+    /// `find` also runs after each step of indexing, and the lookup ends early once `is_final` accepts a
+    /// result.
     fn look_up<T: Default>(
         &self,
         target: Sequence,
         find: &dyn Fn(&Index) -> io::Result<T>,
         is_final: Option<fn(&T) -> bool>,
     ) -> Result<Lookup<T>, Error> {
+        // The index reads the journal's files, but the newest events may be only in a write-ahead log. Wait
+        // until the journal has them. If it can't take them, this lowers `target`.
         let target = self.write_through(target);
         let mut failures = 0;
         while failures < MAX_REBUILDS {
@@ -330,7 +348,8 @@ impl StreamCore {
             return Ok(Attempt::Unfinished);
         }
         let first = index.first();
-        // The index may reach beyond `target`, or retention may have removed all events below `target`.
+        // Limit the covered range to `target`, because the index may reach further. If retention has removed
+        // all events below `target`, the range is empty.
         let end = index.end().min(target).max(first);
         // An idle stream keeps no index in memory.
         if self.is_idle() {
@@ -344,7 +363,8 @@ impl StreamCore {
     pub(crate) fn find_hits(&self, key: &str, range: Range<Sequence>) -> Result<Lookup<Vec<Hit>>, Error> {
         let find = |index: &Index| index.find_key(key, range.clone(), Direction::OldestFirst, MAX_HITS);
         let mut lookup = self.look_up(range.end, &find, None)?;
-        // A full list may lack later hits.
+        // If the list is full, more hits may follow its last one, so the lookup covers only the events up to
+        // that hit.
         if let Some(last) = lookup.found.get(MAX_HITS - 1) {
             lookup.indexed.end = last.sequence + 1;
         }
@@ -355,7 +375,7 @@ impl StreamCore {
     pub(super) fn find_last(&self, key: &str, end: Sequence, count: u64) -> Result<LastOfKey, ConsumeError> {
         loop {
             match self.try_find_last(key, end, count) {
-                // Retention has removed an event during the search.
+                // Retention has removed an event during the search, so search again.
                 Err(ConsumeError::Gone { .. }) => {}
                 found => return found,
             }
@@ -365,7 +385,8 @@ impl StreamCore {
     /// Searches backwards from `end`, until it has found `count` events with this key or there are no more.
     /// The result has the oldest of the events found.
     fn try_find_last(&self, key: &str, end: Sequence, count: u64) -> Result<LastOfKey, ConsumeError> {
-        // While the journal can't be written, only a write-ahead log has the newest events.
+        // While the journal can't be written, only a write-ahead log has the newest events, so search those
+        // first. Normally `unwritten` is empty.
         let unwritten = self.missing_after_write_through(end);
         let tail = self.tail();
         let mut search = KeySearch { key, end, wanted: count, oldest: None };
@@ -396,7 +417,8 @@ impl StreamCore {
                 let scanned = scan_for_last(tail, key, first_retained..end, wanted)?;
                 return Ok(LastOfKey { sequence: scanned.or(oldest), first_retained });
             }
-            // The index has only hashes, so read each hit to see whether it really has the key.
+            // The index has only hashes, so read each hit to see whether it really has the key. `pass` also
+            // lowers `search.end`, so that the next turn of the loop continues below these hits.
             for hit in &hits {
                 search.pass(hit.sequence, reader.read(tail, hit)?);
             }
@@ -458,7 +480,8 @@ fn scan_for_last(
     if count <= 1 {
         return Ok(all.last);
     }
-    // Read the range again, up to the first wanted event. That needs no memory for the sequences.
+    // The first pass has only counted the events. Read the range again, up to the first wanted event. Two
+    // passes avoid keeping `count` sequences in memory.
     let unwanted = all.events.saturating_sub(count);
     let up_to_first_wanted = count_key(tail, key, &range, unwanted + 1)?;
     Ok(up_to_first_wanted.last)
@@ -500,9 +523,12 @@ impl Stream {
     pub fn sequence_at(&self, time: SystemTime) -> Result<Sequence, Error> {
         loop {
             match self.core.find_time(nanos(time), self.committed()) {
-                // Retention has removed the event during the search.
+                // Retention has removed the event during the search, so search again.
                 Err(Error::Journal(Gone { .. })) => {}
+                // `noticed` records damage for `Stream::damage`, and returns the same error.
                 Err(error) => return Err(self.core.noticed(error)),
+                // A replica's journal may still have events that the leader's retention has expired. Readers
+                // must not see those.
                 Ok(found) => return Ok(found.max(self.core.first_visible())),
             }
         }

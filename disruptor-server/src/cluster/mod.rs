@@ -14,6 +14,9 @@
 //! | `wire`, `dispatch` | the kinds of requests between servers, and the code that responds to each |
 //! | `relay` | events for pipelines that other servers lead |
 //! | `leaders_alerts` | fetches the alerts of the pipelines that other servers lead |
+//!
+//! *The list* is the cluster's shared list of pipelines. In each *round*, this server *reconciles* its
+//! replicas with the list: it creates, changes or removes replicas until they match.
 
 mod backend;
 mod balance;
@@ -59,7 +62,7 @@ use warnings::Findings;
 /// How often this server gossips its roles, and reconciles its replicas with the list.
 const INTERVAL: Duration = Duration::from_millis(500);
 
-/// If all replicas match the list, the rounds are this far apart for each replica.
+/// While all replicas match the list, each replica adds this much to the pause between two rounds.
 const SETTLED_REST: Duration = Duration::from_millis(5);
 
 /// How often the streams in NATS are checked.
@@ -173,11 +176,14 @@ impl Cluster {
     /// Whether the cluster may have this pipeline, although this server has no replica of it yet.
     pub(crate) fn may_have(&self, name: &str) -> bool {
         let state = lock(&self.state);
-        // Until the list has been read, it may have any name.
+        // `unsettled` has the names that the last round failed to reconcile. It is `None` until the list has
+        // been read, and the list may then have any name.
         let is_unsettled = state.unsettled.as_ref().is_none_or(|names| names.contains(name));
+        // `wanted` has the pipelines from the configuration that aren't in the list yet.
         is_unsettled || state.wanted.iter().any(|wanted| wanted.name == name)
     }
 
+    /// Whether this server has tried at least once to open the replicas that the list names.
     pub(crate) fn has_reconciled(&self) -> bool {
         lock(&self.state).has_reconciled
     }
@@ -240,6 +246,8 @@ impl Cluster {
     }
 }
 
+// `has`, `create`, `change` and `delete` don't recurse: they call `Cluster`'s inherent methods of those
+// names.
 impl Replicated for Cluster {
     fn has(&self, name: &str) -> bool {
         self.has(name)

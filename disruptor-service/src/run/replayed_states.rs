@@ -1,8 +1,11 @@
 //! Computes the states for a snapshot beside the live stages, which then needn't pause to clone theirs.
 //!
 //! Fresh stages load an earlier snapshot, and replay the log without effects. They arrive at the live states
-//! if both have begun with the same states, and the handlers are deterministic. A hash checks the first. The
-//! second shows in the replies, outputs, messages and scheduled calls, which must have the live run's digest.
+//! on two conditions:
+//!
+//! - They begin with the states that the live stages had at that point, the *baseline*. A hash checks this.
+//! - The handlers are deterministic. The *digest* checks this. It is a hash of the replies, outputs, messages
+//!   and scheduled calls, and the replay must arrive at the live run's digest.
 
 use std::thread;
 use std::time::Duration;
@@ -27,7 +30,8 @@ use crate::stored::limits::Limits;
 /// The handlers may need the `stack_size` of their declaration. Pages that they don't touch cost nothing.
 const STACK_BYTES: usize = 64 << 20;
 
-/// A standby's own snapshots are stored only if they are the leader's too, which has two.
+/// A replay can start only at a baseline whose snapshot is stored. Only the leader stores snapshots, and it
+/// keeps two, so some of a standby's baselines may be unusable.
 const KEPT_BASELINES: usize = 3;
 
 /// A point at which the hash of this run's states is known.
@@ -57,6 +61,7 @@ impl From<Failure> for Unreplayed {
 pub(super) struct Replayer {
     /// The oldest comes first.
     pub(super) baselines: Vec<Baseline>,
+    /// The operator's decisions, such as which calls to skip. A replay must follow them too.
     pub(super) decisions: Decisions,
     pub(super) limits: Limits,
 }
@@ -92,8 +97,10 @@ impl Replayer {
         &self,
         target: &Target<'_, D>,
     ) -> Result<Vec<FrozenState>, Unreplayed> {
-        // Once a replay has crashed the process, the guard refuses further ones. The live stages then clone
-        // their states, so that the next crash is traced to a stage.
+        // `guard.save` runs the replay, catches its panic, and lets the server trace a crash to it. The guard
+        // names no stage, because a replay runs all of them. Once a replay has crashed the process, the guard
+        // refuses further replays. The live stages then clone their states, so that the next crash is traced
+        // to a stage.
         let no_stage = "";
         let guard = target.shared.signals.guard(no_stage);
         let guarded_replay = || match guard.save(|| self.replay(target)) {
@@ -116,6 +123,7 @@ impl Replayer {
         let replayed_entries = &target.handle.ports.replayed_entries;
         while machine.next() < target.next {
             target.ensure_running()?;
+            // A caller that waits for the snapshot doesn't time out while this count rises.
             replayed_entries.set(replayed_entries.get() + 1);
             apply_next_entry(&mut machine, &mut entries, &mut digest)?;
         }
@@ -130,6 +138,7 @@ impl Replayer {
                 target.next - 1
             )));
         }
+        // `freeze` moves the states out of the stages.
         Ok(machine.freeze()?)
     }
 
@@ -140,8 +149,10 @@ impl Replayer {
         first: Sequence,
         snapshot: Option<Snapshot>,
     ) -> Result<Machine<D>, Failure> {
+        // The manifest is the one under which the live stages run.
         let manifest = lock(&target.handle.watch).planned.clone();
         let decisions = self.decisions.clone();
+        // Nothing needs resharding, because a baseline has the states of this run's own workers.
         let basis = Basis { first, manifest, resharded: Vec::new(), decisions, limits: self.limits };
         let recipe = lock(&target.shared.recipe);
         Machine::repeating(&recipe, &target.shared.config, snapshot, basis, target.next)
@@ -186,10 +197,12 @@ fn apply_next_entry<D: Declaration>(
     digest: &mut Digest,
 ) -> Result<(), Unreplayed> {
     let missing = || Unreplayed::Failed(format!("the log lacks sequence {}", machine.next()));
+    // The live run has already handled this entry, so there is no need to wait for it.
     let event = entries.next_within(Duration::ZERO).map_err(Failure::storage)?.ok_or_else(missing)?;
     let entry = Entry::decode(&event).ok_or_else(missing)?;
     let results = machine.apply(Stamp::of(&event), entry)?;
     digest.add_entry(event.sequence, results.hash());
+    // The digest also covers this entry's changes to the scheduled calls.
     for change in &machine.schedule_changes {
         digest.add_schedule(event.sequence, change);
     }
@@ -198,8 +211,9 @@ fn apply_next_entry<D: Declaration>(
 
 /// Returns the stored snapshot that ends at `next` and has this hash, if there is one.
 fn find_snapshot(log: &Stream, next: Sequence, hash: u64) -> Result<Option<Snapshot>, Unreplayed> {
+    // The log stores its two snapshots as notes with these names.
     for name in NOTES {
-        // A recovery reports a snapshot that can't be read, and the next snapshot replaces it.
+        // Skip a note that can't be read. A recovery reports such a note, and the next snapshot replaces it.
         let Ok(Some(bytes)) = log.note(name) else { continue };
         if Snapshot::head(&bytes).is_ok_and(|head| head.cursor.next == next) {
             let snapshot = Snapshot::decode(&bytes)?;

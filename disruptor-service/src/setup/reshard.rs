@@ -1,5 +1,5 @@
-//! Moves the saved states of a shard to other workers. No call runs again, so no id and no random number
-//! changes.
+//! Moves the saved states of a shard to other workers. No call runs again, so the ids and random numbers that
+//! handlers have already drawn stay as they are.
 
 use std::any::Any;
 use std::fmt;
@@ -110,6 +110,7 @@ impl<D: Declaration> Builder<D> {
     where
         D: Keeps<S, STAGE>,
     {
+        // The config stores one type of function for all stages, so the state is passed as `dyn Any`.
         let erased = move |initial: &dyn Any, saved: &[Vec<u8>]| {
             let initial = initial.downcast_ref().expect("the declaration names this type");
             convert(initial, saved, D::STAGES[STAGE].workers, &divide)
@@ -136,6 +137,8 @@ fn convert<S: State>(
         most_ids = most_ids.max(old.ids);
         move_old_worker(old, initial, &mut workers, divide)?;
     }
+    // `ids` is a worker's counter for `Context::next_id`. All new workers get the same counter, which is high
+    // enough that no id is issued twice.
     let ids = new_id_counter(most_ids, saved.len(), new_workers);
     workers.new.into_iter().map(|worker| worker.encode(ids)).collect()
 }
@@ -157,8 +160,9 @@ fn move_old_worker<S: State>(
 /// Returns the counter for `next_id` with which the new workers issue only ids above all old ones. No old
 /// worker has issued more than `most_ids` ids.
 fn new_id_counter(most_ids: u64, old_workers: usize, new_workers: usize) -> u64 {
-    // The workers' ids interleave. With the counter `n`, the ids so far are at most `n * workers`, and all
-    // later ids are higher. So find the lowest `n` with `n * new_workers >= highest_id`.
+    // The workers' ids interleave: the first of three workers issues 1, 4, 7 and so on. If each worker has
+    // the counter `n`, the ids so far are at most `n * workers`, and all later ids are higher. So find the
+    // lowest `n` with `n * new_workers >= highest_id`.
     let highest_id = most_ids * old_workers as u64;
     highest_id.div_ceil(new_workers as u64)
 }

@@ -1,4 +1,9 @@
 //! Runs one case on one or more services, and carries the batches of their channels.
+//!
+//! A *case* is a list of steps, such as calls, crashes and deliveries. A *batch* is the messages that a
+//! channel sends at once, and the receiver's *answer* is its position in the channel afterwards. The services
+//! are *settled* while no message is waiting. `Found` is a fault that the simulation has found, with its
+//! text.
 
 use std::any::{Any, type_name};
 use std::collections::VecDeque;
@@ -17,7 +22,8 @@ use crate::handler::state::State;
 use crate::stages::machine::ReadState;
 use crate::stored::position::Position;
 
-/// How often the end of a case brings all waiting messages, which may cause further ones.
+/// The end of a case delivers all waiting messages, which may cause further ones. It gives up after this many
+/// rounds.
 const MAX_FINAL_ROUNDS: usize = 100;
 
 /// The number of recent batches that may arrive again.
@@ -157,7 +163,7 @@ impl<'a> Network<'a> {
 
     fn new(members: &[&'a dyn Member], settled: &'a [Settled]) -> Result<Self, Found> {
         let names: Vec<_> = members.iter().map(|member| member.name()).collect();
-        // The messages of a service that is simulated alone just wait.
+        // A service that is simulated alone has no channels, so its messages stay in its outboxes.
         let channels = if members.len() > 1 { Self::channels_between(members, &names)? } else { Vec::new() };
         let services = Services(members.iter().map(|member| member.start()).collect::<Result<_, _>>()?);
         Ok(Self { names, services, settled, channels, sent: Vec::new(), current: 0 })
@@ -198,6 +204,7 @@ impl<'a> Network<'a> {
             .map_err(|reason| Found(Fault::Failure, format!("The service {reason}, or call `named`.")))
     }
 
+    /// Runs one step. Most steps concern only the current service, which `Step::Service` selects.
     fn step(&mut self, step: &Step, report: &mut Report) -> Result<(), Found> {
         match step {
             Step::Service(name) => {
@@ -216,13 +223,15 @@ impl<'a> Network<'a> {
                     self.arrive(&sent, report)?;
                 }
             }
+            // These steps let time pass, or check a replay of the log, so they apply to every service.
             Step::Wait(_) | Step::Clock | Step::Pause | Step::Process => {
                 for index in 0..self.names.len() {
                     self.on(index, |it| it.step(step, report))?;
                 }
             }
             Step::Outage(millis) => {
-                // The other services keep running meanwhile.
+                // Only the current service has no leader for this time. For the others, the same time passes
+                // normally.
                 for index in 0..self.names.len() {
                     let step = if index == self.current { step } else { &Step::Wait(*millis) };
                     self.on(index, |service| service.step(step, report))?;
@@ -272,7 +281,7 @@ impl<'a> Network<'a> {
         }
         self.channels[channel].answer = answer;
         self.on(sender, |service| {
-            // The answer must be a position in the outbox.
+            // If the answer isn't a position in the outbox, one of the two ends has lost or changed messages.
             let found = lock(&service.channels().outboxes)[target].find(answer);
             if let Err(mismatch) = found {
                 return Err(Found(Fault::Delivery, format!("The channel to `{target}` halts: {mismatch}")));
@@ -281,6 +290,7 @@ impl<'a> Network<'a> {
         })
     }
 
+    /// Hands a batch to its channel's receiver, and returns the receiver's answer.
     fn arrive(&mut self, sent: &Sent, report: &mut Report) -> Result<Position, Found> {
         let Channel { receiver, ref caller, .. } = self.channels[sent.channel];
         let caller = caller.clone();
@@ -314,6 +324,8 @@ impl<'a> Network<'a> {
         Ok(())
     }
 
+    /// Ends a case. This runs each service's final checks, and delivers messages without faults until none is
+    /// waiting. It then checks the deliveries, and the conditions in `self.settled`.
     fn finish(&mut self, report: &mut Report) -> Result<(), Found> {
         for index in 0..self.names.len() {
             self.on(index, |service| service.finish(report))?;
@@ -331,6 +343,8 @@ impl<'a> Network<'a> {
         Err(Found(Fault::Delivery, text))
     }
 
+    /// Checks that each receiver's stages have handled exactly the messages that the sender's stages have
+    /// sent, in the same order.
     fn check_deliveries(&self) -> Result<(), Found> {
         for Channel { sender, receiver, caller, target, .. } in &self.channels {
             let sent = self.services.0[*sender].sent(target);

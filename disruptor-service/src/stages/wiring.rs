@@ -1,4 +1,8 @@
 //! Connects the stages of a declaration to one run of a service.
+//!
+//! A *wrapper* (`Plain`, `Stateful` or `Effect`) calls the user's handler for a stage. Its *guard* catches
+//! the handler's panics, and lets the server trace a crash to it. `Ports` is the data that a run's stages
+//! share with the service's own threads, and a *port* is one worker's or one effect's part of that data.
 
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex};
@@ -30,8 +34,8 @@ use crate::stored::codec;
 use crate::stored::manifest::Stage;
 use crate::stored::timers::Timers;
 
-/// A live worker watches its initial state for changes only up to this size, because it pauses to save that
-/// state.
+/// A worker of a live run checks its initial state for changes only if that state has at most this size,
+/// because the worker must pause to serialize the state for each check.
 const MAX_WATCHED_BYTES: usize = 64 << 10;
 
 type Launch<D> = dyn Fn(&mut Wiring<D>) -> Result<Launched<D>, Failure> + Send;
@@ -60,7 +64,8 @@ impl<D: Declaration> Recipe<D> {
     }
 }
 
-/// How a worker finds out whether the clones of its state share data. They do if the initial state changes.
+/// How a worker finds out whether the clones of its state share data, as through an `Arc<Mutex<_>>`. The
+/// worker keeps a clone of its initial state that no call touches. If that clone changes, data is shared.
 struct SharingCheck {
     /// The fingerprint of the initial state, or `None` if that state can't be saved.
     fingerprint: Option<u64>,
@@ -86,6 +91,7 @@ pub struct Wiring<D: Declaration> {
 
 impl<D: Declaration> Wiring<D> {
     pub(crate) fn new(ports: Arc<Ports>, basis: Basis, states: Vec<Saved>, config: &Config) -> Self {
+        // In a build with `panic = "abort"`, this makes a panic print the sequence at which it happened.
         crate::handler::abort::install_hook();
         Self {
             ports,
@@ -129,13 +135,15 @@ impl<D: Declaration> Wiring<D> {
         };
         let guard = self.ports.signals.guard(name);
         let sharing = self.prepare_sharing_check(&guard, &state);
-        // The first worker converts the saved states for all workers of its stage.
+        // If the stage's shard key or number of workers has changed, the saved states belong to the old
+        // workers. Worker 0 is created first, and converts them for all new workers.
         if worker == 0 && self.basis.resharded.iter().any(|resharded| resharded == name) {
             self.reshard(name, &recorded.id, &state).map_err(unloadable)?;
         }
         let mut stateful = self.new_worker(stage, worker, &recorded, guard, sharing, state);
         self.load_worker(&mut stateful, &recorded.id, worker).map_err(unloadable)?;
-        // Queries can now read the state, which includes the entries before this run.
+        // `park` lets queries read the state until the first batch. The state includes the entries up to the
+        // one before this run.
         stateful.park(first_of_run - 1);
         Ok(stateful)
     }
@@ -174,11 +182,13 @@ impl<D: Declaration> Wiring<D> {
             skips: self.basis.decisions.of_stage(&recorded.id),
             session_handlers: self.config.session_handlers_of(stage),
         };
+        // Only the simulator sets this shift of the time that seeds random numbers. Otherwise it is 0.
         stateful.context.random_shift_nanos = self.config.random_shift_nanos;
         stateful
     }
 
-    /// Clones a worker's initial state, and records how long that took.
+    /// Clones a worker's initial state, and records how long that took. If cloning is slow, snapshots get
+    /// their states by replaying the log instead of cloning the live states.
     fn clone_initial_state<S: State>(&self, state: &S) -> Arc<Mutex<S>> {
         let started = Instant::now();
         let initial = Arc::new(Mutex::new(state.clone()));
@@ -200,9 +210,11 @@ impl<D: Declaration> Wiring<D> {
         check_scheduled_calls::<D>(&stateful.context.timers)
     }
 
-    /// Takes the fingerprint of an initial state. If the fingerprint changes later, the state's clones share
-    /// data, and replaying the log on a clone for a snapshot would change the live state.
+    /// Takes the fingerprint of an initial state, so that the worker can detect later whether the state's
+    /// clones share data. If they do, snapshots must not replay the log on a clone, because that would change
+    /// the live state.
     fn prepare_sharing_check<S: State>(&self, guard: &Guard, state: &S) -> SharingCheck {
+        // `guard.save` stores nothing. It runs the closure under the guard, so a panic becomes an error.
         let Ok(saved) = guard.save(|| save_unchecked(state)).flatten() else {
             // Without a fingerprint, shared data can't be ruled out, so snapshots must not use a replay.
             lock(&self.ports.clone_cost).forbid_replays();
@@ -213,8 +225,10 @@ impl<D: Declaration> Wiring<D> {
         SharingCheck { fingerprint: Some(fingerprint(&saved)), is_watched }
     }
 
-    /// Replaces a stage's saved states with those of its new workers.
+    /// Replaces a stage's saved states with those of its new workers, using the function that the user has
+    /// passed to `Builder::reshard`. `id` is the stage's id in the manifest.
     fn reshard<S: State>(&mut self, name: &str, id: &str, initial: &S) -> Result<(), String> {
+        // If the user has called `reshard` several times for this stage, the last call counts.
         let found = self.config.reshards.iter().rfind(|(stage, _)| *stage == name);
         let (_, Reshard(convert)) =
             found.ok_or("the process that runs this stage must call `reshard` too")?;
@@ -224,7 +238,8 @@ impl<D: Declaration> Wiring<D> {
         Ok(())
     }
 
-    /// Creates the wrapper of a stage with an effect.
+    /// Creates the wrapper of a stage with an effect. `takes_end_of_batch` says whether the handler has that
+    /// parameter, in which case its work counts as complete only at the end of a batch.
     pub fn effect(&mut self, stage: usize, takes_end_of_batch: bool) -> Effect<D> {
         let name = D::STAGES[stage].name;
         let Basis { first, manifest, decisions, limits, .. } = &self.basis;
@@ -235,7 +250,8 @@ impl<D: Declaration> Wiring<D> {
             stopwatch: Stopwatch::new(&self.ports.handler_times[stage]),
             ports: Arc::clone(&self.ports),
             port: port.expect("the declaration lists this effect"),
-            // If a side run has the effects, this effect treats every call as handled.
+            // A side run is an earlier run that was set aside because an effect is stuck. It still runs the
+            // effects, so with `MAX` this run's effect treats every call as handled.
             next: if self.ports.has_side_run.get() { Sequence::MAX } else { *first },
             released: *first,
             works_in_batches: takes_end_of_batch,
@@ -304,8 +320,9 @@ impl<D: Declaration> Launched<D> {
         let (producer, running) = spawned.map_err(Failure::storage)?;
         let monitor = running.monitor();
         let join = Box::new(move |timeout| {
-            // Ignore stage failures here, because the monitor reports them. If a handler never returns, its
-            // thread is abandoned.
+            // Let the stages handle the remaining events, and halt them if that takes too long. If a handler
+            // never returns, its thread is abandoned. Stage failures are ignored here, because the monitor
+            // reports them. `may_be_idle` only turns off a warning about idle producers.
             if let Err(JoinError::Overdue(overdue)) = running.may_be_idle().drain_within(timeout) {
                 drop(overdue.running.halt_within(timeout));
             }

@@ -18,7 +18,7 @@ pub(crate) struct Replies {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Span {
     sequence: Sequence,
-    /// It includes the bytes that were removed.
+    /// Counts from the first byte that was ever pushed, including the bytes that were removed since.
     offset: usize,
     length: usize,
 }
@@ -35,6 +35,7 @@ impl Replies {
     }
 
     fn bytes_of(&self, span: Span) -> impl Iterator<Item = u8> {
+        // Subtracting the removed bytes turns the offset into an index of `bytes`.
         self.bytes.range(span.offset - self.removed..).take(span.length).copied()
     }
 
@@ -45,10 +46,12 @@ impl Replies {
         self.removed += bytes;
     }
 
+    /// Appends the number of replies, and then each reply's sequence, length and bytes.
     pub(crate) fn encode(&self, into: &mut Vec<u8>) {
         into.extend((self.index.len() as u64).to_le_bytes());
         let mut reply = Vec::new();
         for &span in &self.index {
+            // A reply may wrap around the end of the deque, and `put_bytes` needs one slice, so copy it.
             reply.clear();
             reply.extend(self.bytes_of(span));
             into.extend(span.sequence.to_le_bytes());

@@ -1,4 +1,8 @@
 //! One run of a replica, from the opening of its files to their closing. Its tasks share this state.
+//!
+//! A *history* is the id of a Raft log. Replicas of different histories never exchange votes or entries, and
+//! a replica has none until it has founded or joined a group. In a *survey*, a replica asks the other
+//! replicas for their `Standing`, which describes their logs and roles.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -74,8 +78,9 @@ pub(crate) struct Replica {
     pub(crate) id: ReplicaId,
     /// The disk's id when this run began.
     pub(crate) disk: DiskId,
+    /// Where the stream's events come from: an unreplicated stream, NATS, or a Raft log.
     pub(crate) past: Past,
-    /// What a recovery would get from a former log.
+    /// The end of the events that were salvaged from this replica's former logs. A recovery can use them.
     pub(crate) salvaged: Option<SalvagedEnd>,
     /// See [`Host::expects_events`](crate::replication::Host::expects_events).
     pub(crate) expects_events: bool,
@@ -124,9 +129,10 @@ impl Replica {
 
     /// Whether the stream may end with events that were never committed, although it shows them as committed.
     ///
-    /// On NATS, a journal gets its events before their commit, so a deposed leader's last events may be void.
-    /// A history settles that: its founder commits its own events, and any other replica joins only if the
-    /// leader has the same ones.
+    /// That can happen after a migration from NATS. There, a journal gets its events before their commit, so
+    /// a deposed leader may have events that were never committed. Once the replica has a history, the doubt
+    /// is gone: the replica that founds a history commits its own events, and any other replica joins only if
+    /// the leader has the same events.
     pub(crate) fn may_have_uncommitted_events(&self) -> bool {
         matches!(self.past, Past::Nats(_)) && self.history().is_none()
     }
@@ -160,6 +166,7 @@ impl Replica {
     pub(crate) fn matched(&self) -> BTreeMap<ReplicaId, u64> {
         let metrics = self.raft.data_metrics();
         let metrics = metrics.borrow_watched();
+        // `replication` is `None` unless this replica leads.
         metrics
             .replication
             .iter()
@@ -170,9 +177,11 @@ impl Replica {
 
     /// Whether the replica must stay out of Raft, because its disk may be a copy that lacks votes or entries.
     pub(crate) fn is_in_doubt(&self) -> bool {
+        // A node takes a new disk id when it finds out that its directory is a copy.
         let disk_id_changed_since_opening = self.disk != self.endpoint.identity.id();
         if disk_id_changed_since_opening {
-            // The replica is about to close. Until then, it has an id that may belong to the original disk.
+            // The replica is about to close. Until then, it still uses its old id, which the replica on the
+            // original disk may be using too.
             return true;
         }
         // A sole voter is exempt, because no other replica relies on it.
@@ -188,7 +197,8 @@ impl Replica {
         has_no_peers && self.members().is_majority(|id| id == self.id)
     }
 
-    /// Whether a write of the log, or of the node's stamp, has been running for too long.
+    /// Whether a write to the disk has been running for too long. That is a write of the log, or of the
+    /// node's stamp, by which peers tell its disk from an outdated copy.
     pub(crate) fn is_stalled(&self) -> bool {
         let writes = [self.machine.log.state().writing_since, *lock(&self.endpoint.identity.writing_since)];
         writes.into_iter().flatten().any(|since| since.elapsed() >= MAX_WRITE_TIME)
@@ -204,6 +214,7 @@ impl Replica {
         let is_committed_voter = self.committed_members().is_voter(self.id);
         let is_ready = self.report.borrow().is_ready;
         let is_following = matches!(*self.following.borrow(), Following::Leader { .. });
+        // The log drops entries that the journal has, so `log.end` can be lower than `committed`.
         Standing {
             replica: self.id,
             member: self.endpoint.member(),
@@ -237,13 +248,17 @@ impl Replica {
             last = last.or(Some(salvaged.last));
             end = end.or(Some(salvaged.next));
         }
+        // The replicas estimate how long an election takes from the slowest write time. The cap keeps a hung
+        // disk from raising that estimate without limit.
         LogSummary { last, end: end.unwrap_or(0), write_time: log.write_time().min(MAX_WRITE_TIME) }
     }
 
+    /// Sends a request to this group's replica on another node, and returns the pending reply.
     pub(crate) fn call(&self, peer: &Peer, call: Call) -> Pending {
         peer.link.call(&Request::Group(self.key.clone(), self.history(), call))
     }
 
+    /// Returns the node of the leader that this replica follows, or fails with the reason why there is none.
     pub(crate) fn leader(&self) -> io::Result<Arc<Peer>> {
         match &*self.following.borrow() {
             Following::Leader { member, .. } => self.endpoint.peers.get(member.disk),
@@ -255,12 +270,15 @@ impl Replica {
 
     /// Asks all connected nodes about their replicas.
     pub(crate) async fn survey(&self) -> Vec<Standing> {
+        // Only the first survey of a search for a leader sets this flag, which prompts the other replicas to
+        // search too.
         let is_first = false;
         self.endpoint.survey(&self.key, self.history(), is_first).await
     }
 
-    /// Connects to the replica on this disk, in order to copy its stream. Fails if `history` is `None`,
-    /// because each request for the copy names the history.
+    /// Connects to the replica on `disk`, in order to copy its stream. The copy uses the peer's separate
+    /// connection for bulk data. Fails if `history` is `None`, because each request for the copy names the
+    /// history.
     pub(crate) async fn origin(&self, disk: DiskId, history: Option<History>) -> io::Result<Origin> {
         let link = self.endpoint.bulk(&*self.endpoint.peers.get(disk)?).await?;
         Ok(Origin { link, key: self.key.clone(), history: history.ok_or_else(closed)? })
@@ -308,7 +326,8 @@ impl Replica {
         let mut metrics = self.raft.server_metrics();
         while !check() {
             if metrics.changed().await.is_err() {
-                // openraft has stopped, which ends the run.
+                // openraft has stopped, so the run is about to end. Wait forever, because returning would
+                // tell the caller that `check` holds.
                 std::future::pending::<()>().await;
             }
         }

@@ -1,6 +1,10 @@
-//! A group's log on the disk: a journal of records, to which even a truncation is appended.
+//! The log of one Raft group on the disk: a journal of records, to which even a truncation is appended.
 //!
 //! Each event of the journal is one byte of flags, and a chunk of a [`Record`] in `postcard`.
+//!
+//! A *suspended* log has no thread and no open file, and its next write opens it again. A *closed* log takes
+//! no more writes. A *gap* is a range of chunks that damage has made unreadable. A *spare* is a segment that
+//! is prepared for later records.
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -47,15 +51,16 @@ pub(crate) enum Record {
     /// Removes the entries after this one.
     Truncate(Option<Id>),
     Committed(Id),
-    /// The replica has joined this history.
+    /// The replica has joined the Raft log with this id. A `History` is an id, and holds no events.
     History(History),
 }
 
 /// Counts a node's open logs, each of which has a clone of the `Arc` around this.
 pub(crate) struct OpenLogs {
-    /// With more open logs than this, a log is suspended right after writing no events. When a server with
-    /// thousands of idle pipelines fails, the others would otherwise run out of files. But an election takes
-    /// several such writes, and opening the log again for each of them slows it down.
+    /// With more open logs than this, a log that was opened for a write without events, such as a vote, is
+    /// suspended again at once. Otherwise the elections after the failure of a server with thousands of idle
+    /// pipelines would use up the other servers' files. Up to this number, logs stay open, because an
+    /// election takes several such writes, and reopening the log for each would slow it down.
     max: usize,
 }
 
@@ -91,19 +96,20 @@ fn failure(error: Error) -> io::Error {
     io::Error::new(if is_damage { ErrorKind::InvalidData } else { ErrorKind::Other }, error)
 }
 
-/// Opens a log's journal as suspended. If that fails because of a gap before `from`, where no record is read
-/// again, fills the gap, and tries once more.
+/// Opens a log's journal as suspended. `from` is the first chunk that is still needed. If a gap before `from`
+/// makes the opening fail, this fills the gap, and tries once more.
 fn open_journal(options: &Options, directory: &Path, from: Sequence) -> Result<Suspended, Error> {
-    // Opening uses the journal's progress file to tell whether a damaged last record was durable, and so
-    // perhaps acknowledged.
+    // If the last record is damaged, the journal's progress file tells whether that record was durable. If
+    // so, it may have been acknowledged, and the opening reports the damage.
     let error = match options.clone().open_suspended(directory) {
         Ok(journal) => return Ok(journal),
         Err(error) => error,
     };
     let Some(damaged) = error.damaged_file() else { return Err(error) };
     let is_repaired = match bridge_gap(directory, damaged, from) {
-        // A later attempt may succeed, whereas reporting the damage costs the replica its vote. A full disk
-        // is no reason to wait, because only an open replica makes room.
+        // An I/O error that may pass has stopped the repair. Return that error instead of the damage,
+        // because a later attempt may succeed, whereas reporting the damage costs the replica its vote. A
+        // full disk is the exception: waiting wouldn't help, because only an open replica frees space.
         Err(cause @ Error::Io { .. }) if !is_loss(&cause) && !cause.is_disk_full() => return Err(cause),
         bridged => bridged.unwrap_or(false),
     };
@@ -118,10 +124,12 @@ fn bridge_gap(directory: &Path, damaged: &Path, needed: Sequence) -> Result<bool
 
     let salvage = open_salvage(directory)?;
     let Some(gap) = salvage.find_gap(damaged)? else { return Ok(false) };
+    // If no intact chunk follows the gap, its real end is unknown, so it may include needed records.
     let is_before_needed = !gap.is_at_end() && gap.events().end <= needed;
     if !is_before_needed {
         return Ok(false);
     }
+    // One empty chunk replaces each lost one, so that the later chunks keep their sequences.
     let empty_chunks: Vec<&[u8]> = gap.events().map(|_| EMPTY_CHUNK).collect();
     let mut patch = Patch::begin(salvage, gap)?;
     patch.append(&empty_chunks)?;
@@ -141,8 +149,9 @@ fn remove_cut_files(directory: &Path) {
     }
 }
 
-/// Describes the damage that would keep a log from opening again, or from reaching `end`. Fails if anything
-/// else keeps it from being read. An open log may remove a file meanwhile, which looks like damage too.
+/// Returns a description of the damage that would keep a log from opening again, or from reaching `end`.
+/// Fails if anything but damage keeps the log from being read. An open log's retention may remove a file
+/// during this check, which is then reported as damage too.
 pub(crate) fn find_damage(directory: &Path, end: Sequence) -> io::Result<Option<String>> {
     match Reader::open_checked(directory, Check::Tail) {
         Ok(reader) if reader.next_sequence() >= end => Ok(None),
@@ -152,11 +161,13 @@ pub(crate) fn find_damage(directory: &Path, end: Sequence) -> io::Result<Option<
     }
 }
 
-/// Returns the log's first damaged segment, if that has none of the chunks below `end`.
+/// Returns the path of the log's first damaged segment, if that segment is a spare: all chunks below `end`
+/// are intact, and lie in earlier segments.
 fn find_damaged_spare(directory: &Path, end: Sequence) -> Option<PathBuf> {
     let (intact_part, damage) = Reader::open_up_to_damage(directory).ok()?;
     let damage = damage?;
-    // Nothing is read from a segment whose head is damaged, so the intact part lies in earlier segments.
+    // Nothing is read from a segment whose head is damaged, so the intact part then lies in earlier segments.
+    // Damage after the head could be in a segment that has records.
     let is_in_head = damage.offset < SEGMENT_HEAD_BYTES && damage.path.is_file();
     if is_in_head && intact_part.next_sequence() >= end { Some(damage.path) } else { None }
 }
@@ -208,6 +219,8 @@ impl ChunkJoiner {
 fn journal_options(directory: &Path, from: Sequence) -> Options {
     let disk = directory.parent().and_then(|parent| rustix::fs::statvfs(parent).ok());
     let disk_bytes = disk.map_or(u64::MAX, |it| it.f_blocks.saturating_mul(it.f_frsize));
+    // `start_small` and `fill_disk_closely` make the journal allocate disk space in small steps. With
+    // `Check::Tail`, an opening checks the records of only the last segments.
     let options = Options::new().start_small(true).fill_disk_closely(true).check(Check::Tail).keep_from(from);
     // The log keeps old files for reuse, but no more than fit into a 64th of the disk.
     let kept_bytes = KEPT_BYTES.min(disk_bytes / 64);
@@ -291,6 +304,7 @@ impl Wal {
         if from < end {
             read_records(&journal, from, load)?;
         }
+        // Close the journal's lock file too. The lock of the replica's stream protects this directory.
         journal.unlock();
         let files = Some(Files::Suspended(Box::new(journal)));
         let open_logs = Arc::downgrade(open_logs);
@@ -299,6 +313,7 @@ impl Wal {
     }
 
     /// Appends records with one sync, and returns the log's new end. A suspended log is opened for that.
+    /// `has_events` says whether any of the records holds events of the stream.
     pub(crate) fn write(&mut self, records: &[Record], has_events: bool) -> io::Result<Sequence> {
         let was_suspended = matches!(self.files, Some(Files::Suspended(_)));
         // If the write fails, `files` stays `None`, so that a failed sync is never retried.
@@ -309,7 +324,8 @@ impl Wal {
         self.append_records(&mut journal, records)?;
         let end = journal.next_sequence();
         self.files = Some(Files::Open(journal, counted_as_open));
-        // Each open log holds a clone of `open_logs`. If there are many, an idle log gives its files back.
+        // A log that was opened only for a write without events, such as a vote, is idle. If too many logs
+        // are open, suspend it again, so that the node doesn't run out of files.
         let is_idle = was_suspended && !has_events;
         if is_idle && self.are_too_many_open() {
             self.suspend()?;
@@ -318,6 +334,7 @@ impl Wal {
     }
 
     fn are_too_many_open(&self) -> bool {
+        // Each open log holds one strong reference.
         let open = self.open_logs.strong_count();
         self.open_logs.upgrade().is_some_and(|logs| open > logs.max)
     }
@@ -346,8 +363,9 @@ impl Wal {
         }
     }
 
-    /// Removes the records before this one from the disk, and the spare files, unless that was done recently.
-    /// A quiet log would otherwise keep events long after their stream's retention by age has removed them.
+    /// Removes the records before `from`, and the spare files, from the disk. A quiet log would otherwise
+    /// keep events long after their stream has removed them for being older than `retention_age`. Does
+    /// nothing if the last erasure was recent, compared with that age.
     pub(crate) fn erase(&mut self, from: Sequence, retention_age: Duration) -> io::Result<()> {
         if self.erased_at.is_some_and(|at| at.elapsed() < retention_age / ERASURES_PER_RETENTION_AGE) {
             return Ok(());
@@ -357,7 +375,10 @@ impl Wal {
     }
 
     /// Removes a damaged segment that this suspended log has prepared, but not used. Returns its path, or
-    /// `None` if there is no such segment. The next opening couldn't tell that it has no acknowledged record.
+    /// `None` if there is no such segment.
+    ///
+    /// This log knows where its records end, so it can tell that the segment has none. The next opening
+    /// couldn't tell that, and would have to assume that acknowledged records are lost.
     pub(crate) fn remove_damaged_spare(&mut self, from: Sequence) -> io::Result<Option<PathBuf>> {
         let end = self.end().ok_or_else(closed)?;
         let Some(spare) = find_damaged_spare(&self.directory, end) else { return Ok(None) };
@@ -367,15 +388,16 @@ impl Wal {
         };
         self.while_closed(from, remove)?;
         if self.end() != Some(end) {
-            // More damage has appeared meanwhile. No record may follow the lost ones.
+            // The reopened log has another end, so more damage has appeared meanwhile. Close the log, so that
+            // no record is appended after the lost ones.
             self.close();
             return Err(closed());
         }
         Ok(Some(spare))
     }
 
-    /// Closes the journal, lets `change` work on its files, and opens it as suspended. It keeps its records
-    /// since `from`.
+    /// Closes the journal, lets `change` work on its files, and opens the journal again as suspended.
+    /// `change` gets options with which retention keeps the records since `from`.
     fn while_closed(
         &mut self,
         from: Sequence,
@@ -388,6 +410,7 @@ impl Wal {
         let changed = change(options.clone(), &self.directory);
         // Open the journal again even if the change has failed, so that the log stays usable.
         let mut journal = options.open_suspended(&self.directory).map_err(failure)?;
+        // Close the journal's lock file too. The lock of the replica's stream protects this directory.
         journal.unlock();
         self.files = Some(Files::Suspended(Box::new(journal)));
         changed
@@ -397,7 +420,7 @@ impl Wal {
     pub(crate) fn suspend(&mut self) -> io::Result<()> {
         if let Some(Files::Open(journal, _)) = self.files.take_if(|files| matches!(files, Files::Open(..))) {
             let mut journal = journal.suspend().map_err(failure)?;
-            // The stream's lock protects the directory.
+            // Close the journal's lock file too. The lock of the replica's stream protects this directory.
             journal.unlock();
             self.files = Some(Files::Suspended(Box::new(journal)));
             self.buffer = Vec::new();

@@ -24,6 +24,7 @@ pub(super) struct Ring<M: MessageType> {
     /// Each publisher gets a clone of this producer.
     producer: Mutex<DynamicProducer<M, Many>>,
     pub(super) monitor: Monitor,
+    /// Metadata of some messages, which is kept outside the slots. These aren't a stream's notes.
     pub(super) notes: Arc<Notes>,
     /// Dropping this closes the ring. The ring has no threads of its own, so dropping it doesn't block.
     _running: Running<Handlers>,
@@ -34,7 +35,8 @@ pub(super) type Configure<M> = Box<dyn Fn(&mut Builder<M, Many>)>;
 
 type Opened<M> = (Ring<M>, Pollers<M, Many>);
 
-/// Creates the ring, with a poller for each worker. `order` must name all workers.
+/// Creates the ring, with a poller for each worker. `order` gives the order of the workers as chains, such as
+/// `< check -> (save_0, save_1) >`, and must name all of them.
 pub(super) fn open<M: MessageType>(
     slots: usize,
     configure: &[Configure<M>],
@@ -50,6 +52,7 @@ pub(super) fn open<M: MessageType>(
     for configure in configure {
         configure(&mut builder);
     }
+    // With `OnDrop::Release`, the ring keeps running when an agent stops and drops its poller.
     builder.chains(order, workers.into_iter().map(|worker| Stage::poller(worker, OnDrop::Release)));
     let built = builder.build().map_err(|error| Error::Engine { problems: error.to_string() })?;
     let started = built.spawn_with_pollers();
@@ -66,7 +69,8 @@ impl<M: MessageType> Ring<M> {
         MemoryPublisher::new(lock(&self.producer).clone(), Arc::clone(&self.notes))
     }
 
-    /// Publishes a control message.
+    /// Publishes a command for an agent, such as `Pause`. It travels through the ring, in order with the
+    /// other messages.
     pub(super) fn control(&self, agent: &str, control: Control) -> Result<Receipt, PublishError> {
         self.publisher().publish_control(agent, control)
     }
@@ -81,6 +85,7 @@ impl<M: MessageType> Ring<M> {
             }
             std::thread::sleep(PAUSE);
         }
+        // Despite its name, this only closes the ring, and doesn't wait.
         self.monitor.drain();
         true
     }
@@ -101,6 +106,7 @@ impl<M: MessageType> Ring<M> {
             return true;
         }
         let has_backlog = stage.is_some_and(|stage| stage.backlog != 0);
+        // The outbox holds the messages that the agent couldn't publish yet because the ring was full.
         !has_backlog && agent.outbox() == 0
     }
 }

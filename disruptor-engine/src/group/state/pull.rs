@@ -1,4 +1,9 @@
 //! One round of a pull, which leases events until it reaches a limit.
+//!
+//! A *pull* is a worker's request for events. A *round* is the part of a pull that runs under one hold of the
+//! group's lock. An *open* event is one that the group has read from the stream, but hasn't finished. The
+//! *frontier* is the first unread event. *Room* is the number of open events that the memory budget and
+//! `max_pending` allow.
 
 use std::sync::Arc;
 
@@ -17,7 +22,8 @@ use crate::stream::batch::Batch;
 pub(in crate::group) struct Offer {
     pub(in crate::group) sequence: Sequence,
     pub(in crate::group) attempt: u32,
-    /// Whether this is the first delivery of a new event without a key.
+    /// Whether this is the first delivery of an event that has no key, and isn't the retry of a dead letter.
+    /// Consecutive events of this kind can be delivered before the group's state is saved.
     pub(in crate::group) is_plain: bool,
     batch: Arc<Batch>,
 }
@@ -34,6 +40,7 @@ struct Round<'a> {
     /// When the lease ends.
     until: Millis,
     max_offers: usize,
+    /// The consumer that must have handled an event before the group gets it, if there is one.
     upstream: Option<&'a Named>,
     /// The sequence below which the group may read.
     read_limit: Sequence,
@@ -70,6 +77,7 @@ impl GroupState {
         max: usize,
         offers: &mut Vec<Offer>,
     ) -> Result<(), GroupError> {
+        // Finish loading the group, and end the leases whose time is up, so that their events can be offered.
         self.refresh()?;
         let upstream = self.upstream()?;
         let mut round = Round {
@@ -83,9 +91,12 @@ impl GroupState {
             read_events: 0,
             read_bytes: 0,
         };
+        // If retention has removed unfinished events, the group skips them, and `fill_round` runs again.
         self.skipping_missing(|this| this.fill_round(&mut round))?;
-        // This round may have used up the room. Make more now, because waiting workers sleep without it.
+        // This round may have used up the room for open events. Reserve more now, because waiting workers
+        // aren't woken for new events while the group has no room.
         self.make_room();
+        // Drop the cached batches whose events are all finished.
         self.events.forget_before(self.dispatcher.position());
         Ok(())
     }
@@ -114,6 +125,7 @@ impl GroupState {
     /// that a pull takes few keys and leaves the other keys to other workers.
     #[inline]
     fn next_to_offer(&self, lease: u64, last_key: Option<u64>) -> Option<Sequence> {
+        // `follower` returns the key's next event, if this lease holds all earlier events of that key.
         let of_same_key = last_key.and_then(|key| self.dispatcher.follower(key, lease));
         of_same_key.or_else(|| self.dispatcher.first_ready())
     }
@@ -130,13 +142,15 @@ impl GroupState {
         round.offered_bytes += self.bytes_of_offer(sequence, &batch, round.offers.last());
         let was_just_read = last.just_read == Some(sequence);
         let is_new_without_key = if was_just_read {
-            // Such an event is always new, so the dispatcher needn't search for it.
+            // An event that was just read has never been delivered, so the search in the dispatcher isn't
+            // needed.
             last.key.is_none()
         } else {
             self.dispatcher.is_new_without_key(sequence)
         };
         let delivery = self.dispatcher.lease(sequence, round.lease, round.until);
         round.offers.push(Offer { sequence, attempt: delivery.attempt, is_plain: is_new_without_key, batch });
+        // The new lease is a change of the group's state that must be saved.
         self.version += 1;
         Ok(LastEvent { key: delivery.key, just_read: None })
     }

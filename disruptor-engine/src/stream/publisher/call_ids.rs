@@ -1,4 +1,6 @@
-//! The ids of one call: which of them are duplicates, and how the new ones join the stream's.
+//! The ids of one call: which of them are duplicates, and how the new ones are added to the stream's ids.
+//!
+//! A *call* is one call of a publisher's method, with one or more messages, and not a call to a service.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -11,7 +13,7 @@ use crate::stream::StreamCore;
 use crate::stream::ids::Ids;
 use crate::{Message, PublishError};
 
-/// This many of a call's new ids are searched one by one, which needs no memory.
+/// This many of a call's new ids are searched one by one, which needs no memory. Later ones go into a set.
 const MAX_SEARCHED_IDS: usize = 16;
 
 /// An id that the stream doesn't know yet.
@@ -19,6 +21,7 @@ pub(super) struct NewId<'a> {
     id: &'a str,
     /// The index of its event among those that the call publishes.
     index: usize,
+    /// A hash of the message. A later request that has this id as its idempotency key is compared with it.
     digest: u64,
 }
 
@@ -31,8 +34,8 @@ pub(super) struct CallIds<'a> {
     /// The stream's ids, which are locked from the first message that has an id. That prevents another
     /// publisher from adding the same id before this event is published.
     pub(super) locked: Option<MutexGuard<'a, Ids>>,
-    /// The highest sequence among the events that the stream has already. It may have them in another order,
-    /// and the receipt must cover all of them.
+    /// The highest sequence among the stored events that this call's messages duplicate. The stream may have
+    /// those events in another order than the call, and the receipt must cover all of them.
     pub(super) last_duplicate: Option<Sequence>,
 }
 
@@ -47,6 +50,8 @@ impl<'a> CallIds<'a> {
             self.last_duplicate = Some(self.last_duplicate.map_or(sequence, |last| last.max(sequence)));
             return false;
         }
+        // The id may also repeat within this call. The first few new ids are searched in `new`, so that a
+        // small call allocates no set. All further ids are in the set `later`.
         let repeats_early_id = self.new.iter().take(MAX_SEARCHED_IDS).any(|new| new.id == id);
         if repeats_early_id {
             return false;
@@ -61,7 +66,8 @@ impl<'a> CallIds<'a> {
         true
     }
 
-    /// Reserves memory for the new ids, if there are any.
+    /// Reserves memory for the new ids, if there are any. If the budget has no room, this drops the ids that
+    /// have left the id window, and fails if that frees nothing.
     #[inline]
     pub(super) fn make_room(&mut self) -> Result<(), PublishError> {
         let core = self.core;
@@ -85,8 +91,9 @@ impl<'a> CallIds<'a> {
         }
     }
 
-    /// Adds the new ids of one part of the call to the stream's. The part has the events with these
-    /// `indexes`, and begins at the sequence `first`.
+    /// Adds the new ids of one part of the call to the stream's ids. A call with more events than the queue
+    /// holds is published in parts. This part has the events with these `indexes`, and begins at the sequence
+    /// `first`.
     pub(super) fn add_part(&mut self, indexes: Range<usize>, first: Sequence) {
         let Some(ids) = &mut self.locked else { return };
         let in_earlier_parts = self.new.partition_point(|new| new.index < indexes.start);
@@ -102,7 +109,8 @@ impl StreamCore {
     pub(super) fn end_of_id_window(&self) -> Sequence {
         let last_removed = self.tail().first_sequence().unwrap_or(0) - 1;
         // The end is normally the next sequence. Move it further if that is needed to expire the ids of the
-        // events that retention has removed. A restart would restore only those of `kept_ids`.
+        // events that retention has removed. A restart would forget those ids anyway, except for the ones
+        // that the option `keep_ids` saves.
         let end_that_expires_removed = last_removed + self.options.id_window;
         self.next_sequence().max(end_that_expires_removed)
     }

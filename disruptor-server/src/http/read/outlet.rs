@@ -1,4 +1,7 @@
 //! Limits a reader to sending what its socket can accept, and to buffering what the memory budget allows.
+//!
+//! A *reader* sends a pipeline's events to one client, in *chunks*. Between two chunks it may keep its
+//! buffers, if it has reserved memory for them. Its *turn* is the time for which it holds that reservation.
 
 use std::future::poll_fn;
 use std::time::{Duration, Instant};
@@ -44,6 +47,7 @@ impl Outlet {
         if self.wanted == 0 { self.room } else { 0 }
     }
 
+    /// Records that the reader has sent this many bytes, which leaves less room in the socket.
     pub(super) fn spend(&mut self, bytes: usize) {
         self.room = self.room.saturating_sub(bytes);
     }
@@ -61,7 +65,8 @@ impl Outlet {
         let socket = self.connection.socket().clone();
         let allowed_bytes = account.share(Use::Connections);
         let used_bytes = account.used(Use::Connections).max(1);
-        // If all connections together use a tenth of their budget, each may queue ten times the minimum.
+        // `headroom` is how many times the memory of all connections fits into their budget. If they use a
+        // tenth of it, each may queue ten times the minimum.
         let headroom = allowed_bytes / used_bytes;
         let max_bytes = headroom.saturating_mul(MIN_SEND_BYTES).clamp(MIN_SEND_BYTES, MAX_SEND_BYTES);
         poll_fn(move |context| socket.poll_room(context, max_bytes))
@@ -103,12 +108,14 @@ impl Outlet {
         is_kept
     }
 
+    /// Whether any reader is waiting for memory.
     fn is_contended(&self) -> bool {
         self.reservation.account().is_contended(Use::Readers)
     }
 
-    /// Called when a reader starts to wait. Returns how long the reader may keep its buffers, or `None` if it
-    /// must free them now.
+    /// Called when a reader starts to wait for events or for its socket. Returns how long the reader may keep
+    /// its buffers. Returns `None` if it must free them now, because it has no reservation or other readers
+    /// are waiting for memory.
     pub(super) fn keep_timeout(&self) -> Option<Duration> {
         if self.reservation.bytes() > 0 && !self.is_contended() { Some(KEEP_TIMEOUT) } else { None }
     }

@@ -1,4 +1,8 @@
 //! Receives and sends the messages of a WebSocket within the memory budget, and closes it.
+//!
+//! A *frame* is a unit of the service's protocol, such as a call or a reply, unless it is called a control or
+//! close frame. A WebSocket *message* holds one or more frames, and is sent in *fragments*. A *batch* is the
+//! calls or replies that the connection handles at once. *The library* is `tungstenite`.
 
 use std::future::poll_fn;
 use std::io::{self, ErrorKind};
@@ -83,6 +87,7 @@ pub(super) struct Socket {
     is_flushed: bool,
     /// The number of fragments that the kernel has accepted.
     fragments: u64,
+    /// The memory for batches of the large size, once the connection has got it.
     large_batches: Option<Reservation>,
     has_small_messages: bool,
     /// Covers what exceeds the batches, such as one large reply.
@@ -91,6 +96,8 @@ pub(super) struct Socket {
 
 impl Socket {
     pub(super) async fn new(stream: Upgraded, peer: &Peer) -> Self {
+        // With a write buffer size of 0, the library tries to write each fragment at once. Its maximum leaves
+        // room for one fragment of the largest size, plus control frames.
         let config = WebSocketConfig::default()
             .read_buffer_size(READ_BYTES)
             .write_buffer_size(0)
@@ -122,6 +129,7 @@ impl Socket {
             let received = ready!(self.stream.poll_next_unpin(context));
             match received {
                 Some(Ok(Message::Binary(message))) => {
+                    // `Metered` reserves memory by this count, which starts again for the next message.
                     self.stream.get_mut().message_bytes = 0;
                     return Poll::Ready(Ok(message));
                 }
@@ -142,6 +150,7 @@ impl Socket {
         &mut self.outgoing
     }
 
+    /// Returns the current size limit of a batch of calls or replies.
     pub(super) fn batch_bytes(&self) -> usize {
         if self.large_batches.is_some() { LARGE_BATCH_BYTES } else { SMALL_BATCH_BYTES }
     }
@@ -168,7 +177,8 @@ impl Socket {
         if self.has_small_messages { SMALL_BATCH_BYTES } else { self.batch_bytes() }
     }
 
-    /// Whether more frames may be appended.
+    /// Whether more frames may be appended to the outgoing message. This may reserve memory for large
+    /// batches.
     pub(super) fn has_room(&mut self) -> bool {
         let bytes = self.outgoing.len();
         if self.has_small_messages { bytes < SMALL_BATCH_BYTES } else { self.may_grow(bytes) }
@@ -178,8 +188,8 @@ impl Socket {
         self.stream.get_ref().received_bytes
     }
 
-    /// Counts the buffers against the budget: `outgoing`, and the connection's other buffers, which have
-    /// `other_bytes`.
+    /// Updates the reservation for the connection's buffers, even if the budget has no room, because they are
+    /// already allocated. The buffers are `outgoing`, and the caller's own, which have `other_bytes`.
     pub(super) fn account(&mut self, other_bytes: usize) {
         let used = self.outgoing.capacity() + other_bytes;
         // One batch of calls and one of replies are reserved already.
@@ -192,6 +202,7 @@ impl Socket {
 
     /// Whether this connection holds memory for which other requests are waiting.
     pub(super) fn is_in_the_way(&self) -> bool {
+        // Only memory beyond the batches counts: that of large replies, and of large received messages.
         self.excess.bytes() + self.stream.get_ref().memory.bytes() > 0
             && self.excess.account().is_contended(Use::Requests)
     }
@@ -206,7 +217,9 @@ impl Socket {
         has_large_buffer && !is_receiving_large_message && self.is_in_the_way()
     }
 
-    /// Returns a number that changes whenever the client has taken more bytes, or `None` if all are sent.
+    /// Returns `None` if everything is sent. Otherwise returns a counter that rises as the client takes
+    /// fragments, and not the size of the backlog. A counter that stands still shows that the client doesn't
+    /// read.
     pub(super) fn backlog(&self) -> Option<u64> {
         if self.is_flushed && self.outgoing.is_empty() { None } else { Some(self.fragments) }
     }
@@ -240,6 +253,7 @@ impl Socket {
         if is_last {
             self.sent_bytes = 0;
             self.outgoing.clear();
+            // After a large message, give back the memory that it has needed.
             self.outgoing.shrink_to(2 * self.batch_bytes());
         }
         Ok(())
@@ -255,7 +269,7 @@ impl Socket {
     /// side. If the client is gone, this only flushes.
     async fn send_close(&mut self, end: End) -> Result<(), End> {
         let frame = match end {
-            // Flushing sends the confirmation if the client has sent a close frame.
+            // If the client has sent a close frame, the library has queued its response, which this sends.
             End::Gone => return self.stream.flush().await.map_err(|_| End::Gone),
             End::Idle => CloseFrame { code: CloseCode::Normal, reason: "the connection was idle".into() },
             End::Failed(failure) => {
@@ -266,7 +280,8 @@ impl Socket {
         };
         poll_fn(|context| self.poll_send(context)).await?;
         self.stream.send(Message::Close(Some(frame))).await.map_err(|_| End::Gone)?;
-        // Closing a socket with unread input resets the connection, and the client may miss the reason.
+        // Read until the client closes. Closing a socket with unread input would reset the connection, and
+        // the client might miss the reason.
         self.discard_remaining_input().await.map_err(|_| End::Gone)
     }
 
@@ -286,12 +301,14 @@ fn refuse_text() -> ApiError {
 /// Returns why the connection ends after the library has failed to receive a message.
 fn explain_read_error(peer: &Peer, error: Error) -> End {
     let failure = match error {
+        // The library checks only text for valid UTF-8, so the client has sent text.
         Error::Utf8(_) => refuse_text(),
         Error::Capacity(_) => {
             let detail = format!("a message has more than {} bytes", peer.max_message_bytes());
             ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, detail)
                 .help("keep each message within the size that the welcome names")
         }
+        // `Metered` returns this error when the memory budget has no room.
         Error::Io(error) if error.kind() == ErrorKind::OutOfMemory => {
             refuse(&peer.app, "the server has no memory for this message now")
         }
@@ -299,6 +316,7 @@ fn explain_read_error(peer: &Peer, error: Error) -> End {
             ApiError::bad_request(format!("the WebSocket is invalid: {error}"))
                 .help("use a WebSocket library that follows RFC 6455")
         }
+        // The connection is broken or reset, so the client can't be told a reason.
         _ => return End::Gone,
     };
     End::Failed(failure)
