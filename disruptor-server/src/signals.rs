@@ -1,4 +1,5 @@
-//! Receives signals on a thread that never uses the disk. All other threads of a server can hang with it.
+//! Receives signals on a thread that never uses the disk. If the disk hangs, all other threads of a server
+//! can hang too, and this thread can still end the process.
 
 use std::sync::mpsc::{self, Receiver};
 use std::time::Duration;
@@ -21,15 +22,16 @@ pub(crate) enum Request {
     Stop,
 }
 
-/// Keeps a SIGHUP from ending the process, and remembers it for [`Signals`]. A start can take seconds, and a renewed
-/// certificate doesn't wait for it.
+/// Keeps a SIGHUP from ending the process, and remembers it for [`Signals`]. A server can take seconds to
+/// start, and a SIGHUP that asks for a reload, as after a certificate's renewal, can arrive meanwhile.
 pub(crate) struct HangUps(Signal);
 
 impl HangUps {
     /// Starts to catch SIGHUP, which would otherwise end the process while the server is starting.
     pub(crate) fn catch() -> io::Result<Self> {
         // A temporary runtime is enough to install the handler. Tokio's handler is global, so any later
-        // runtime delivers the signal.
+        // runtime delivers the signal. `outside_runtime` is needed because Tokio panics if a runtime is
+        // dropped inside another one.
         outside_runtime(|| {
             let runtime = runtime::Builder::new_current_thread().enable_io().build()?;
             let _context = runtime.enter();
@@ -38,16 +40,17 @@ impl HangUps {
     }
 }
 
-/// The thread that receives signals. It ends the process unless this value is dropped soon enough after a
-/// request to stop.
+/// The handle of the thread that receives signals. After a request to stop, the server has a limited time to
+/// stop and to drop this value. Otherwise the thread ends the process.
 pub(crate) struct Signals {
     requests: Receiver<Request>,
     _alive: oneshot::Sender<()>,
 }
 
 impl Signals {
-    /// Starts the thread. After a request to stop, a second signal ends the process at once. `limit` is how
-    /// long a stopping server waits for its requests and stages.
+    /// Starts the thread. After a request to stop, a second SIGINT or SIGTERM ends the process at once.
+    /// `limit` is how long a stopping server waits for its requests and stages. If the server still runs
+    /// `CLOSE_TIMEOUT` after that, the thread ends the process.
     pub(crate) fn listen(limit: Duration, hang_ups: HangUps) -> io::Result<Self> {
         let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
         let listener = Listener::new(&runtime, hang_ups)?;
@@ -66,6 +69,7 @@ impl Signals {
         Ok(Self { requests, _alive })
     }
 
+    /// Blocks until a signal arrives, and returns what it asks for. Returns `Stop` if the thread has ended.
     pub(crate) fn wait(&self) -> Request {
         self.requests.recv().unwrap_or(Request::Stop)
     }
@@ -115,7 +119,7 @@ impl Listener {
 
 /// Logs that the server hasn't stopped within `timeout`, and ends the process.
 fn give_up(timeout: Duration) {
-    // The log may be on the disk that hangs, so don't wait long for it.
+    // The log may be on the disk that hangs, so write it on another thread, and wait only for a limited time.
     let (logged, has_logged) = mpsc::channel();
     let _ = thread::Builder::new().spawn(move || {
         log(format_args!(

@@ -1,4 +1,8 @@
 //! The thread of a replicated stream: it opens the stream, follows, perhaps leads, and begins again.
+//!
+//! The *host* is the application that uses the stream. The *log* is the replicated log in NATS, and the
+//! *checkpoint* is the replication state on this node's disk. `healing` remembers damage to the stream's
+//! files, so that they are repaired before the stream is opened again.
 
 use std::sync::Arc;
 
@@ -17,6 +21,8 @@ use crate::replication::{REPLICATE, Role, Task};
 impl Node {
     /// Follows and leads until the node is stopped.
     pub(super) async fn run(mut self) {
+        // Two tasks answer other nodes until this function returns, even while the stream is closed. One
+        // answers the polls of elections, and the other sends intact events to damaged replicas.
         let responses = election::respond(self.rpc.clone(), self.standing.subscribe());
         let _responder = Task(tokio::spawn(responses.map(drop)));
         let journal = self.directory.join("journal");
@@ -29,6 +35,7 @@ impl Node {
             match self.serve(&mut pending).await {
                 Ok(next) => pending = next,
                 Err(error) => {
+                    // If the fault is this node's own, keep the node from leading for a while.
                     let is_fault_of_nats = matches!(error, Error::Nats { .. } | Error::Log);
                     if !is_fault_of_nats {
                         self.set_unfit();
@@ -50,6 +57,8 @@ impl Node {
             // Nothing is left to truncate or reset.
             *pending = Next::Open;
         }
+        // `read` returns the stored checkpoint, which has the id of the pipeline that these files belong to.
+        // It uses `self.id` only to create a missing checkpoint.
         if NatsCheckpoint::read(&self.directory, self.id)?.id != self.id {
             self.set_aside("it belongs to another pipeline with the same name")?;
         }
@@ -59,11 +68,13 @@ impl Node {
         Ok(())
     }
 
-    /// Truncates or resets the closed stream, if `pending` asks for that.
+    /// Carries out `pending` on the closed stream. `Cut` truncates the stream, and `Reset` moves it aside and
+    /// starts an empty one.
     fn cut_or_reset(&mut self, pending: Next) -> Result<(), Error> {
         match pending {
-            // An attempt that has failed halfway may have moved the journal aside. As after a restart, the
-            // next join finds out whether the stream must still be truncated.
+            // An earlier truncation that failed halfway may have moved the journal aside, so there is nothing
+            // to cut now. When the replica next joins the log, it finds out whether it must still truncate,
+            // as it does after a restart.
             Next::Cut(_) if !self.directory.join("journal").exists() => Ok(()),
             Next::Cut(to) => self.cut(to),
             Next::Reset(from) => self.reset(from),
@@ -85,8 +96,10 @@ impl Node {
 
         let mut result = self.follow(&log, &stream, &mut source, &mut checkpoint).await;
         if matches!(result, Ok(Next::Lead)) {
-            // Stop asking for a handover.
+            // This node leads now, so it stops asking for a handover: the deadline for asking expires.
             self.asks_until = Instant::now();
+            // The host must be told that the replica has its notes and saved states before it is told to
+            // lead.
             self.set_restored();
             result = self.lead(&log, &stream, &mut source, &mut checkpoint, notes).await;
         }
@@ -94,7 +107,7 @@ impl Node {
         self.report_closing(result.as_ref().err());
         if self.has_journal_failed(&result) {
             self.set_unfit();
-            // The disk may be full, so try to get room.
+            // The disk may be full. Prepare to free space, by retention or by using the replica's reserve.
             let lease = self.lease();
             self.room.seek(&self.rpc, lease).await;
         }
@@ -110,7 +123,8 @@ impl Node {
         Ok(())
     }
 
-    /// Opens the stream, and the source that reads it for the replication. Tells `healing` how that went.
+    /// Opens the stream, and the source that reads it for the replication. `healing` records a failure, in
+    /// case it shows damage. After a success, `healing` watches the stream for damage.
     fn open_with_source(&mut self) -> Result<(Stream, Source), Error> {
         let stream = self.open().inspect_err(|error| self.healing.fail(error))?;
         let source = Source::new(&stream, REPLICATE).map_err(Error::from);
@@ -119,11 +133,13 @@ impl Node {
         Ok((stream, source))
     }
 
-    /// Lets the host run the stream as a standby, and tells it if the replica counts as restored already.
+    /// Lets the host run the stream as a standby. If the replica is already *restored*, which means that it
+    /// has the notes and saved states that belong to its events, this tells the host that too.
     fn give_to_host(&mut self, stream: &Stream, checkpoint: &NatsCheckpoint) {
         self.host.follow(stream.clone());
         self.is_given = true;
         self.is_restored = false;
+        // A replica that has never had a leader, or that must catch up from a snapshot, may still lack them.
         if checkpoint.leader.is_some() && !checkpoint.needs_snapshot {
             self.set_restored();
         }
@@ -144,6 +160,7 @@ impl Node {
 
     /// Whether `result` says that the journal has failed, and the host isn't the cause.
     fn has_journal_failed(&self, result: &Result<Next, Error>) -> bool {
+        // `Unfit` comes either from a failed sync of the journal or from a problem of the host.
         matches!(result, Err(Error::Write(_) | Error::Unfit { .. })) && self.host.problem().is_none()
     }
 
@@ -153,6 +170,7 @@ impl Node {
         drop(source);
         self.host.release();
         self.is_given = false;
+        // This closes the stream for all handles. The clone is needed only because `close` consumes one.
         stream.clone().close();
     }
 }

@@ -15,13 +15,14 @@ pub(super) struct Route<M: MessageType> {
     /// The index of this worker, and the total number of workers.
     index: u64,
     count: u64,
-    /// For [`Share::ByLoad`]: the sequences that this worker has claimed, in order. They may be redelivered
-    /// after a failure.
+    /// For [`Share::ByLoad`]: the sequences that this worker has claimed, in order. After a failure, the
+    /// worker sees these messages again. `taken` says only that some worker has them, and this list says
+    /// which are its own.
     own: Vec<Sequence>,
     taken: Arc<Taken>,
 }
 
-/// The first sequence that no worker of a group has taken yet.
+/// The first sequence that none of an agent's workers has taken yet. The workers share this counter.
 #[derive(Debug, Default)]
 pub(super) struct Taken(AtomicI64);
 
@@ -65,7 +66,7 @@ impl<M: MessageType> Route<M> {
         self.count == 1
     }
 
-    /// Whether this worker takes every message.
+    /// Whether this worker takes every message: it is the only worker, and the agent has no filter.
     pub(super) fn takes_all(&self) -> bool {
         self.count == 1 && self.settings.accepts.is_none()
     }
@@ -97,24 +98,26 @@ impl<M: MessageType> Route<M> {
             self.own.push(sequence);
             return true;
         }
-        // A message that this worker has claimed before is redelivered after a failure.
+        // The message is already taken, but perhaps by this worker, which sees it again after a failure.
         self.own.binary_search(&sequence).is_ok()
     }
 
-    /// Forgets the messages that this worker has taken, because they won't be redelivered.
+    /// Forgets which messages this worker has claimed. Call this once none of them can be redelivered, as at
+    /// the end of an in-memory agent's batch.
     pub(super) fn settle(&mut self) {
         self.own.clear();
     }
 
-    /// Forgets the messages below `position` that this worker has taken, because they won't be redelivered.
-    /// Later ones stay in `own`: they await their retry, and no other worker will take them.
+    /// Forgets this worker's claims below `position`, the stored position, because those messages won't be
+    /// redelivered. Later claims stay in `own`: their messages may be retried, and no other worker will take
+    /// them.
     pub(super) fn settle_before(&mut self, position: Sequence) {
         self.own.retain(|sequence| *sequence >= position);
     }
 }
 
-/// Hashes a key, so that keys that differ in only a few bits are spread evenly. Saved states depend on this
-/// function, so it must never change. It consists of the last steps of SplitMix64.
+/// Hashes a key with the last steps of SplitMix64, so that keys that differ in only a few bits are spread
+/// evenly. The hash must never change, because it decides which worker's saved state has a key.
 fn spread(key: u64) -> u64 {
     let key = (key ^ (key >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let key = (key ^ (key >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);

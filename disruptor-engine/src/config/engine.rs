@@ -150,6 +150,7 @@ fn ring_problem(ring: Option<usize>) -> Option<Problem> {
     if ring.is_power_of_two() {
         return None;
     }
+    // The upper bound keeps `next_power_of_two` from overflowing.
     let help = format!("choose a power of two, such as {}", ring.clamp(1, 1 << 40).next_power_of_two());
     Some(Problem::new(format!("a ring can't have {ring} slots")).at("/ring").help(help))
 }
@@ -173,13 +174,15 @@ fn attempts_problem(table: &str, agent: &AgentConfig) -> Option<Problem> {
     Some(problem.at(format!("{table}/attempts")).help("choose 1 or more"))
 }
 
-/// Returns a problem if the table with the JSON pointer `table` sets both pauses, and they are swapped.
+/// Returns a problem if the table with the JSON pointer `table` sets both pauses, and the shortest pause is
+/// longer than the longest.
 fn backoff_problem(table: &str, agent: &AgentConfig) -> Option<Problem> {
     let shortest = agent.shortest_pause?;
     let longest = agent.longest_pause?;
     if shortest <= longest {
         return None;
     }
+    // `min_backoff` and `max_backoff` are the documented keys for `shortest_pause` and `longest_pause`.
     let text = format!("`max_backoff` ({longest}) is shorter than `min_backoff` ({shortest})");
     Some(Problem::new(text).at(format!("{table}/max_backoff")).help("swap them"))
 }
@@ -213,6 +216,7 @@ impl EngineConfig {
     }
 
     fn read(document: Document) -> Result<Self, ConfigError> {
+        // With this list, an error about one of the `ABSENT` keys gives that key's reason as its hint.
         let document = document.absent(ABSENT);
         let mut config: Self = document.get()?;
         config.source = Source(Some(Arc::new(document)));
@@ -224,6 +228,8 @@ impl EngineConfig {
     #[must_use]
     pub fn schema() -> String {
         let mut schema = schemars::schema_for!(Self);
+        // The derived schema has only the Rust names of renamed keys, such as `longest_pause`. Add the
+        // documented names, such as `max_backoff`, and mark the others as deprecated.
         disruptor_api::renamed::add_to_schema(schema.ensure_object());
         serde_json::to_string_pretty(&schema).expect("it has only texts as keys") + "\n"
     }

@@ -30,6 +30,8 @@ impl From<api::Retention> for Keep {
 
 impl From<Keep> for api::Retention {
     fn from(keep: Keep) -> Self {
+        // A configuration has no word for `Snapshot`, so parsing one never gives that variant. If code has
+        // set it, it is shown as `all`, which removes no events.
         match keep.0 {
             Retention::Age(age) => Self::Age(age),
             Retention::Size(bytes) => Self::Size(bytes),

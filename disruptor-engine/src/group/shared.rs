@@ -1,4 +1,9 @@
 //! The part of a group that all its handles share: locking, saving and waking.
+//!
+//! A group's *frontier* is the first event that it hasn't read. An event is *open* once it is read, until it
+//! is finished, and the *dispatcher* tracks the open events. A group stores its state and its position as a
+//! named consumer, `named`. With the option `after`, a group *follows* another, *upstream* consumer, and
+//! reads only the events that this one has handled.
 
 use std::future::poll_fn;
 use std::ops::Range;
@@ -43,8 +48,11 @@ struct Summary {
     /// `lag` and `waiting` cover only the events below `frontier`.
     info: GroupInfo,
     frontier: Sequence,
+    /// Whether a pull may get one of the open events now.
     has_ready: bool,
+    /// Whether `max_pending` and the memory budget let the group read another event.
     has_room: bool,
+    /// When the next lease or delay ends.
     next_due: Option<Instant>,
     /// The state's version, and when it last changed. The time is `None` after the buffers were freed.
     version: u64,
@@ -54,7 +62,8 @@ struct Summary {
 }
 
 impl Summary {
-    /// Whether the state differs from this summary in a way that the waiting workers must see.
+    /// Whether the state has changed since this summary in a way that the waiting workers must see: they may
+    /// be able to pull now, or must wake up sooner than they have planned, or the options have changed.
     fn must_wake_for(&self, state: &GroupState, figures: &Figures) -> bool {
         let has_become_ready = figures.has_ready && !self.has_ready;
         let has_gained_room = figures.has_room && !self.has_room;
@@ -92,7 +101,8 @@ impl Summary {
         self.next_due.is_some_and(|due| due <= Instant::now())
     }
 
-    /// Whether the state must be refreshed even if no worker comes.
+    /// Whether `GroupState::refresh` must run even if no worker pulls. It ends expired leases, finishes
+    /// loading the group, and writes dead letters, so it also retries such work after a problem.
     fn needs_refresh(&self) -> bool {
         // The leases of a group that was just loaded have no deadlines until it is refreshed.
         let lacks_deadlines = self.info.pending > 0 && self.next_due.is_none();
@@ -119,6 +129,8 @@ struct Figures {
 
 impl Figures {
     fn of(state: &GroupState) -> Self {
+        // `unresolved` has the open events of a loaded state, until a pull or a refresh reads them again. Any
+        // of them may turn out to be ready.
         let has_ready = state.dispatcher.first_ready().is_some() || !state.unresolved.is_empty();
         let open = count_open(state, has_ready);
         Self { has_ready, has_room: state.has_room(), next_due: state.next_due(), open }
@@ -130,7 +142,8 @@ struct Saving {
     is_busy: bool,
     /// The version of the state on disk.
     version: u64,
-    /// The state that this process last saved, or `None` if the group follows a consumer.
+    /// How far the state that this process last saved has read. `None` before the first save, and if the
+    /// group follows a consumer.
     saved: Option<SavedFrontier>,
     /// The same for the last state that the replicas have confirmed.
     confirmed: Option<SavedFrontier>,
@@ -138,7 +151,8 @@ struct Saving {
     position: Option<(Sequence, Instant)>,
 }
 
-/// How far a saved state has read, and in which run.
+/// How far a saved state has read, and in which run. A run has a random id, which is part of its leases. It
+/// ends when the group is rewound, the stream is closed, or the leader changes.
 #[derive(Clone, Copy, Debug)]
 struct SavedFrontier {
     run: u64,
@@ -146,7 +160,8 @@ struct SavedFrontier {
 }
 
 impl SavedFrontier {
-    /// Returns `None` if the group follows a consumer, because such a group hands out no range leases.
+    /// Returns `None` if the group follows a consumer. Such a group must save its state before each delivery,
+    /// and `None` keeps `lease_range` from skipping that save.
     fn of(state: &GroupState) -> Option<Self> {
         if state.options.after.is_some() {
             return None;
@@ -168,10 +183,13 @@ fn count_open(state: &GroupState, has_ready: bool) -> OpenCounts {
     let tally = state.dispatcher.tally();
     // `unresolved` has the events of a loaded state that aren't in the dispatcher yet.
     let open = (state.dispatcher.open_events() + state.unresolved.len()) as u64;
+    // `acked` counts the events that an earlier worker has acknowledged late, while another worker has them.
+    // They stay open, but are no longer part of the lag.
     let lag = open - tally.acked;
     let pending = tally.leased + count_unresolved_leased(state);
     if tally.delayed > 0 && !has_ready {
-        // The other events may be queued behind a delayed one, so none counts as waiting for a worker.
+        // The other events may be queued behind a delayed event with the same key, so none counts as waiting
+        // for a worker.
         return OpenCounts { lag, pending, waiting: 0 };
     }
     // An event of the lag is either with a worker, or delayed, or waiting for a worker.
@@ -236,7 +254,7 @@ impl Shared {
         super::check_writable(&self.core)
     }
 
-    /// Changes the state in memory.
+    /// Changes the state in memory, and updates the summary, which may wake waiting workers.
     pub(super) fn change<T>(
         &self,
         change: impl FnOnce(&mut GroupState) -> Result<T, GroupError>,
@@ -244,6 +262,7 @@ impl Shared {
         let mut state = lock(&self.state);
         self.check()?;
         let result = change(&mut state);
+        // `change` may have read the journal. A stream may have a thousand groups, so none keeps files open.
         state.events.close_files();
         self.summarize(&state, result.as_ref().err());
         result
@@ -260,13 +279,15 @@ impl Shared {
         Ok(result)
     }
 
-    /// Takes back events that no worker has received.
+    /// Undoes the lease of events that a pull has leased, but that no worker has received. They wait for
+    /// another pull, except those that the pull's filter has skipped, which are finished.
     pub(super) fn take_back(&self, lease: u64, events: &[Returned]) {
         if !events.is_empty() {
             let mut state = lock(&self.state);
             for event in events {
                 state.dispatcher.take_back(event.sequence, lease, event.is_filtered);
             }
+            // A new version marks the state as unsaved.
             state.version += 1;
             self.summarize(&state, None);
         }
@@ -281,6 +302,7 @@ impl Shared {
             for (sequence, reason) in events {
                 state.dispatcher.report(*sequence, lease, Report::Reject { reason });
             }
+            // The reports only mark the events as failed. `refresh` writes their dead letters.
             state.refresh()
         })
     }
@@ -319,6 +341,8 @@ impl Shared {
         let mut info = summary.info.clone();
         info.lag += unread_below(self.core.signal.committed());
         match self.limit(&summary) {
+            // `waiting` counts only what a worker could get, so it leaves out the events that the upstream
+            // consumer hasn't handled. `lag` includes them.
             Some(limit) => {
                 let readable = unread_below(limit);
                 info.waiting += readable;
@@ -384,14 +408,16 @@ impl Shared {
         .await;
     }
 
-    /// Tries to replace a pull's lease with a [range lease](lease), which names its events, so that they can
-    /// be delivered before the group's state is saved. Returns the new lease, or `None` if the caller must
-    /// save the state first.
+    /// Tries to replace a pull's lease with a [range lease](lease), whose number encodes the range of its
+    /// events. That number proves the delivery even if a crash makes the group forget it, so the events can
+    /// be delivered before the state is saved. Returns the new lease, or `None` if the caller must save the
+    /// state first.
     pub(super) fn lease_range(&self, old_lease: u64, offers: &[Offer]) -> Option<u64> {
         let confirmed = lock(&self.saving).confirmed?;
         let events = plain_range(offers)?;
-        // A crash may set the group back to the state that the replicas have confirmed. That state accepts
-        // a range lease only if it knows the lease's run, and needn't read far ahead to reach the events.
+        // A crash may set the group back to the state that the replicas have confirmed. That state accepts a
+        // range lease only if the lease is from the same run, and its events are at most
+        // `MAX_UNRECORDED_EVENTS` beyond that state's frontier.
         let is_same_run = lease::run_of(old_lease) == confirmed.run;
         let is_near = events.end <= confirmed.frontier + MAX_UNRECORDED_EVENTS;
         if !is_same_run || !is_near {
@@ -414,7 +440,8 @@ impl Shared {
     /// Waits until all earlier changes are on disk and replicated.
     pub(super) fn commit(&self) -> Result<(), GroupError> {
         self.save()?;
-        // Another thread may save a newer state during the wait, and the replicas may not have that one yet.
+        // Read `saved` before the wait, because only that state is sure to be confirmed afterwards. Another
+        // thread may save a newer state during the wait, and the replicas may not have that one yet.
         let saved_before_wait = lock(&self.saving).saved;
         wait_for_replicas(&self.core)?;
         lock(&self.saving).confirmed = saved_before_wait;
@@ -488,6 +515,7 @@ impl Shared {
         drop(state);
 
         self.retain_events_from(position)?;
+        // Each `point` names a step at which a crash test may kill the process.
         files::point("group.save");
         // A replica applies the state only once it has all events below this sequence.
         let required_end = frontier.max(self.core.signal.committed());
@@ -496,6 +524,7 @@ impl Shared {
 
         // Only now may the consumer move forward, which lets retention remove the finished events.
         self.named.move_to(position);
+        // Tell the replication code that there is a new saved state to send.
         self.core.notes.announce();
         lock(&self.saving).saved = saved_frontier;
         Ok(version)
@@ -508,7 +537,8 @@ impl Shared {
         if are_retained {
             return Ok(());
         }
-        // The consumer has no position yet, or the group was rewound.
+        // The consumer has no position yet, or the group was rewound. Store the position at once: after a
+        // crash, retention must keep the events that the saved state needs.
         self.named.move_to(position);
         self.store_position()
     }
@@ -559,6 +589,7 @@ impl Shared {
         if lock(&self.summary).changed == last_change {
             state.release();
             self.summarize(&state, None);
+            // `None` tells `maintain` that there is nothing left to save or to free.
             lock(&self.summary).changed = None;
         }
     }
@@ -567,6 +598,7 @@ impl Shared {
     pub(super) fn retire(&self) {
         lock(&self.summary).is_removed = true;
         drop(self.saved.wait_while(lock(&self.saving), |saving| saving.is_busy));
+        // Waiting workers must wake up to see that the group is gone.
         self.core.signal.wake_readers();
     }
 }

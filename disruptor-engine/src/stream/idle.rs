@@ -5,8 +5,12 @@
 //! ```
 //!
 //! Each transition locks the stream's state, and the stream's own thread does the I/O between transitions.
-//! Going idle loses no events: the queue closes only while it is empty. A rejected publisher rejoins the
-//! stream, which wakes the stream.
+//! Going idle loses no events: the queue closes only while it is empty. A publisher that finds the queue
+//! closed asks the stream for a new one, which wakes the stream.
+//!
+//! An idle stream has no threads. Its *alarm*, which the idle policy runs, wakes it when a timer or retention
+//! is due. The policy limits how many streams are active, and how many of those count as *waking*. A stream
+//! *settles* when it stops counting as waking.
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -66,6 +70,7 @@ impl fmt::Debug for Idleness {
 
 /// Tracks how long an active stream has been without an event.
 pub(super) struct Activity {
+    /// Counts the stream as active in the idle policy, and as waking until it has settled.
     permit: Permit,
     /// Whether a publisher has woken the stream, and not an alarm.
     is_for_publisher: bool,
@@ -104,7 +109,8 @@ impl Activity {
             // That publisher's event is still to come, so the stream waits for it even if `usual` is short.
             return usual.max(FIRST_EVENT_TIMEOUT);
         }
-        // An alarm has woken the stream, and no event is expected, so it goes idle again soon.
+        // An alarm has woken the stream, and no event is expected, so it goes idle again soon. It uses the
+        // short timeout that otherwise applies when many streams are active.
         usual.min(CROWDED_TIMEOUT)
     }
 
@@ -120,7 +126,8 @@ impl Activity {
 
     /// Returns a quarter of the shortest idle timeout that may apply, within fixed bounds.
     fn check_interval(&self) -> Duration {
-        // An event can change the timeout before the next check.
+        // Before the first event, the timeout may be longer than after it, and that event may arrive before
+        // the next check. So use the shorter of the two.
         let current_timeout = self.timeout();
         let timeout_after_event = self.permit.timeout();
         (current_timeout.min(timeout_after_event) / 4).clamp(MIN_CHECK_INTERVAL, MAX_CHECK_INTERVAL)
@@ -158,6 +165,7 @@ impl Wake for WakeWhenDue {
         let is_for_publisher = false;
         let woken = core.wake(&mut state, is_for_publisher);
         if woken.is_err() {
+            // Too many streams are active or waking, or no thread could be spawned. Try again soon.
             core.set_alarm(&mut state, ALARM_RETRY_DELAY);
         }
     }
@@ -209,10 +217,12 @@ impl StreamCore {
     /// Whether the stream has a reason to stay active even without new events. `next` is its next sequence.
     fn has_work_ahead(&self, next: Sequence, activity: &Activity) -> bool {
         let has_unwritten_events = self.written() != next;
+        // `must_wait`: a consumer lags by more than its limit, so the journal is waiting for it.
         if has_unwritten_events || self.consumers.must_wait(next) {
             return true;
         }
-        // A publisher holds back retention, and an idle stream wouldn't notice when that hold ends.
+        // A publisher can keep retention from removing recent events for some time, so that their idempotency
+        // keys stay known. An idle stream wouldn't notice when that time is over.
         if self.first_held().is_some() {
             return true;
         }
@@ -235,8 +245,8 @@ impl StreamCore {
     }
 
     /// Suspends the journal, and frees what the stream doesn't need while idle. `_timers` is the guard from
-    /// `begin_suspension`. Returns `Stopped::Closed` if the stream was closed meanwhile, and the reason if
-    /// the journal fails.
+    /// `begin_suspension`. `epoch` counts the writer's failures, and is kept for the next queue. Returns
+    /// `Stopped::Closed` if the stream was closed meanwhile, and the reason if the journal fails.
     pub(super) fn suspend(
         &self,
         _timers: MutexGuard<'_, ()>,
@@ -245,9 +255,11 @@ impl StreamCore {
     ) -> Result<Stopped, String> {
         let journal = journal.suspend().map_err(|error| error.to_string())?;
         *lock(&self.tail) = journal.tail();
-        // The journal removes events in the background, and has finished that only now.
+        // Retention removes events in the background, and suspending has waited for that. So only now can the
+        // stream save the idempotency keys of the removed events, and delete their index files ("runs").
         let has_unsaved_ids = !self.save_removed_ids();
         self.remove_expired_runs();
+        // Save the timers' file, if that lets retention remove events or speeds up the next opening.
         self.timers.save_if_useful();
         self.update_retention();
         self.window.clear();
@@ -284,10 +296,12 @@ impl StreamCore {
         self.enter_idle(self.state(), idle);
     }
 
-    /// Sets the state to idle, schedules the alarm for timers and retention, and wakes all waiters.
+    /// Sets the state to idle, schedules the alarm for timers and retention, and notifies the threads and
+    /// tasks that wait on the stream, so that they see the new state. The stream itself stays idle.
     fn enter_idle(&self, mut state: MutexGuard<'_, State>, mut idle: Idle) {
         if self.options.is_nested {
-            // The lock of the enclosing stream protects this directory, so no file needs to stay open.
+            // This stream, such as one for dead letters, lies in another stream's directory. That stream's
+            // lock protects it too, so it needn't keep its own lock file open.
             idle.journal.unlock();
         }
         *state = State::Idle(Box::new(idle));
@@ -300,6 +314,8 @@ impl StreamCore {
     /// Finishes closing a stream that was idle when it was closed. An idle stream has no thread that could do
     /// this.
     pub(super) fn close_idle(&self, idle: Idle) {
+        // Drop the suspended journal, which releases its lock, before `end` announces that the stream is
+        // done.
         drop(idle);
         self.set_idle(false);
         self.end();
@@ -309,7 +325,8 @@ impl StreamCore {
     /// a thread can't be spawned. With `is_for_publisher`, the stream waits longer for its first event.
     pub(super) fn wake(&self, state: &mut State, is_for_publisher: bool) -> Result<(), PublishError> {
         let State::Idle(idle) = state else { return Ok(()) };
-        // A stream that was opened in the idle state has never gone idle.
+        // The policy treats a stream that wakes soon after going idle as regularly used. A stream that was
+        // opened in the idle state has never gone idle, so it has no such time.
         let went_idle_at = idle.was_active.then_some(idle.since);
         let permit = self.policy().admit(went_idle_at, &self.options.memory)?;
         // The thread gets the journal through a channel, so that the stream keeps the journal and stays idle
@@ -342,10 +359,12 @@ impl StreamCore {
         let first = journal.next_sequence();
         let writer = journal.reopen().map(|journal| self.open_queue(journal, epoch));
         let activity = Activity::after_waking(permit, is_for_publisher, first);
+        // This starts a new writer after each failure, including a failure to reopen the journal.
         self.supervise(writer.map_err(|error| error.to_string()), epoch, Some(activity), None);
     }
 
-    /// Waits briefly for the stream to wake.
+    /// Waits until the stream is neither idle nor in a transition, but at most `PUBLISHER_RETRY_INTERVAL`.
+    /// This doesn't wake the stream: the blocked publisher tries that again afterwards.
     pub(super) fn wait_for_queue(&self) {
         let must_wait = || matches!(*self.state(), State::Suspending(_) | State::Idle(_) | State::Waking);
         self.signal.wait_until(Some(Instant::now() + PUBLISHER_RETRY_INTERVAL), || !must_wait());
@@ -360,13 +379,16 @@ impl StreamCore {
 
     /// Returns the time until an idle stream must wake for retention, or `None` if it needn't.
     fn time_to_retention(&self, idle: &Idle) -> Option<Duration> {
-        // Wait at least one retention period after going idle. Otherwise, a segment that is due but can't be
-        // removed would wake the stream over and over.
+        // Wait at least one retention period (the interval at which an active stream applies retention) after
+        // going idle. Otherwise, a segment that is due but can't be removed would wake the stream over and
+        // over.
         let min_wait = self.retention_period().unwrap_or_default().saturating_sub(idle.since.elapsed());
         let until_due = idle.journal.retention_due().map(time_until);
-        // Replicas remove expired events only once their leader has proposed that.
+        // Replicas remove expired events only once their leader has proposed that. So a leader must wake if
+        // more events have expired than it has proposed to remove.
         let is_proposal_due =
             self.options.shares_retention && self.may_propose(idle.journal.tail().expirable());
+        // A stream must also wake to retry a failed save of the idempotency keys of removed events.
         if is_proposal_due || idle.has_unsaved_ids {
             return Some(min_wait);
         }

@@ -2,8 +2,8 @@
 //! standby's own alerts say nothing about them. The alerts that this server raises about the cluster's state
 //! are in `warnings`, except the one for a leader that doesn't respond.
 //!
-//! A request is [`wire::ALERTS`] and the caller's limits, and a response is that byte and the alerts, both in
-//! JSON.
+//! A request is the byte [`wire::ALERTS`], followed by the caller's alert thresholds (`AlertOverrides`) as
+//! JSON. A response is the same byte, followed by the alerts as JSON.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
@@ -15,7 +15,7 @@ use crate::services::outputs_name;
 
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Returns this server's alerts under a caller's limits, unless the server has stopped.
+/// Returns this server's alerts under a caller's thresholds, or `None` if the server has stopped.
 pub(crate) type OwnAlerts = Box<dyn Fn(&AlertOverrides) -> Option<Vec<Alert>> + Send + Sync>;
 
 impl Cluster {
@@ -24,8 +24,9 @@ impl Cluster {
         assert!(self.own_alerts.set(own_alerts).is_ok(), "a server starts once");
     }
 
-    /// Responds to another server's request, which is given without its first byte. The response is empty
-    /// while this server has no observer.
+    /// Responds to another server's request with this server's alerts. `request` lacks its first byte, so it
+    /// is just the thresholds. The response is empty before `share_alerts_of` is called, and after the server
+    /// has stopped.
     pub(super) fn share_alerts(&self, request: &[u8]) -> Vec<u8> {
         let overrides = serde_json::from_slice(request).unwrap_or_default();
         let Some(alerts) = self.own_alerts.get().and_then(|own| own(&overrides)) else { return Vec::new() };
@@ -35,6 +36,7 @@ impl Cluster {
     /// Adds the alerts of the pipelines that other servers lead to an overview, and updates its status.
     pub(crate) fn add_leaders_alerts(&self, overview: &mut Overview, overrides: &AlertOverrides) {
         self.append_from_leaders(&mut overview.alerts, overrides);
+        // The most severe level sorts first.
         overview.alerts.sort_by(|a, b| (a.level, a.kind, &a.pipeline).cmp(&(b.level, b.kind, &b.pipeline)));
         overview.status = HealthStatus::of(&overview.alerts);
     }
@@ -67,7 +69,8 @@ impl Cluster {
         }
     }
 
-    /// Returns the pipelines that each other server leads. A service's leader also runs its outputs.
+    /// Returns the names of the pipelines that each other server leads, by that server's name. The leader of
+    /// a service also runs the stages of its outputs pipeline, so that pipeline is included.
     fn pipelines_by_other_leader(&self) -> BTreeMap<String, BTreeSet<String>> {
         let mut led = BTreeMap::<String, BTreeSet<String>>::new();
         for (name, status) in self.statuses() {
@@ -97,6 +100,7 @@ fn name_leader(mut alert: Alert, leader: &str) -> Alert {
     alert
 }
 
+/// Returns the alert for a leader whose alerts couldn't be fetched.
 fn unanswered(leader: &str, error: &disruptor_cluster::Error) -> Alert {
     build!(Alert {
         level: AlertLevel::Warning,

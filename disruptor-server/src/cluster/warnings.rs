@@ -5,8 +5,9 @@
 //! too. A condition that is slow to check, or that must last for a while, belongs in
 //! [`Cluster::look_for_warnings`], which stores its result in [`Findings`].
 //!
-//! What keeps this server from using the list is its [`problem`](Cluster::problem) instead. The levels and
-//! the help of the alerts are in `observe/alerts/`.
+//! "The list" is the cluster's list of pipelines. In each *round of reconciliation*, this server reads the
+//! list, and adjusts its replicas to it. What keeps this server from using the list is no warning, but its
+//! [`problem`](Cluster::problem). The levels and the help of the alerts are in `observe/alerts/`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -84,7 +85,8 @@ impl Cluster {
         warnings.iter().map(Warning::to_string).collect()
     }
 
-    /// Returns the warnings that the last round of reconciliation has found.
+    /// Returns the warnings that the last round of reconciliation has found. A voter that gossip doesn't know
+    /// is reported only after `INTRODUCTION_TIME`, because it may just be new.
     fn found_warnings(&self) -> Vec<Warning> {
         let state = lock(&self.state);
         let findings = &state.findings;
@@ -128,7 +130,9 @@ impl Cluster {
         checked.is_none_or(|last| last.elapsed() >= CHECK_INTERVAL)
     }
 
-    /// Has the streams in NATS checked, and stores the problems that remain, with the time of the check.
+    /// Checks the NATS streams of the list and of this server's replicas. The check also repairs them: it
+    /// adds missing NATS replicas, and raises size limits that are too low. Stores the problems that remain
+    /// as warnings, with the time of the check.
     fn update_nats_warnings(&self) {
         let name_and_id = |(name, it): (&String, &Replica)| (name.clone(), it.record.listing.id);
         let pipelines: Vec<_> = lock(&self.replicas).iter().map(name_and_id).collect();
@@ -153,8 +157,9 @@ impl Cluster {
         }
     }
 
-    /// Returns the voters of this server's replicas that aren't members. A server without seeds finds none,
-    /// because it may not use gossip at all.
+    /// Returns the names of the servers that vote in one of this server's pipelines, but that gossip doesn't
+    /// list as members. Returns none if this server has no `seeds` (the addresses through which it joins the
+    /// gossip), because it may not use gossip at all.
     fn voters_unknown_to_gossip(&self) -> BTreeSet<String> {
         let voters_of = |it: &Replica| Some(it.replication.as_ref()?.details().voters);
         let mut voters: BTreeSet<String> =
@@ -172,11 +177,14 @@ impl Cluster {
         self.disk.problem(Instant::now())
     }
 
-    /// Returns the directories that were moved aside and still exist, each with the name of its pipeline.
+    /// Returns the directories that were moved aside and still exist, each with the name of its pipeline. A
+    /// conflicting replica is renamed in this way, instead of being erased.
     pub(crate) fn moved_aside(&self) -> Vec<(String, PathBuf)> {
         let mut all = Vec::new();
         for entry in fs::read_dir(self.pipelines.directory()).into_iter().flatten().flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
+            // Either a pipeline's whole directory was renamed, to `NAME.aside-...`, or only the stream's
+            // directory within it.
             if let Some(pipeline) = moved_aside_from(&name) {
                 all.push((pipeline.to_owned(), entry.path()));
             } else {

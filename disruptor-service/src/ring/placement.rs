@@ -27,7 +27,8 @@ impl Placement {
         Ok(())
     }
 
-    /// Returns true if each of this many threads of stages can have a core of its own.
+    /// Returns true if there are enough cores to give each of the stages' `threads` its own. The listed cores
+    /// count, or the machine's if none are listed.
     pub(crate) fn has_cores_for(&self, threads: usize, machine_cores: usize) -> bool {
         match self.cores.len() {
             0 => machine_cores >= threads + OTHER_THREADS,
@@ -37,8 +38,8 @@ impl Placement {
     }
 }
 
-/// Fails if a new thread can't be pinned to this core. Only an attempt shows what a container allows. If that
-/// thread can't start, or panics, the core passes.
+/// Fails if a thread can't be pinned to this core. This tries it on a temporary thread, because only an
+/// attempt shows what a container allows. If that thread can't start, or panics, the core counts as usable.
 fn check_usable(core: usize) -> Result<(), String> {
     let Ok(attempt) = thread::Builder::new().spawn(move || pin(core).map(drop)) else { return Ok(()) };
     attempt.join().unwrap_or(Ok(()))

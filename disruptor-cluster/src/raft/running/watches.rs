@@ -1,5 +1,6 @@
-//! A leader's side of the calls that its followers keep open. Both sides notice when such a call fails, so an
-//! idle group needs no heartbeats.
+//! A leader's side of the watches. A watch is a request from a follower (a "call" here, unrelated to a
+//! service's calls) that the leader leaves unanswered until it has news. Both sides notice when such a call
+//! fails, so an idle group needs no heartbeats.
 
 use std::io;
 use std::time::Duration;
@@ -24,7 +25,8 @@ struct Leaving<'a> {
 
 impl Drop for Leaving<'_> {
     fn drop(&mut self) {
-        // A follower whose connection has broken may elect another leader at once.
+        // A follower whose connection has broken may elect another leader at once. So this leader can't rely
+        // on its lease, and must ask a majority the next time that it confirms its lead.
         self.leader.give_up_lease();
         self.leader.watchers.send_modify(|all| {
             // The follower isn't gone if a newer call has replaced this one.
@@ -58,7 +60,8 @@ impl Replica {
         let view = self.wait_for_new_view(caller, &this_call, vote, known).await?;
         let was_unreached = known.is_some_and(|known| !known.is_reached);
         if was_unreached && view.is_reached {
-            // Greet again, because this node had no connection to the follower until now.
+            // The leader sends entries on a connection of its own, and has only just got that connection to
+            // the follower. An earlier heartbeat couldn't arrive, so send another.
             self.greet(id).await?;
         }
         Ok(Reply::View(view, self.machine.stream.committed()))
@@ -86,7 +89,10 @@ impl Replica {
                 break;
             }
             let lacks_majority = *minority.borrow_and_update();
+            // `self.is_serving` holds `Some(true)` while this leader accepts events.
             let is_serving = *serving.borrow_and_update() == Some(true) && !lacks_majority;
+            // Whether this node has its own connection to the caller's node, which the caller's disk
+            // identifies.
             let is_reached = self.endpoint.peers.get(caller.disk).is_ok();
             let view = View { is_serving, is_member: self.counts_as_member(id), is_reached };
             if Some(view) != known {
@@ -111,10 +117,11 @@ impl Replica {
         self.members().all.contains_key(&id) || self.committed_members().all.contains_key(&id)
     }
 
-    /// Counts the caller as present until the result is dropped. This replaces any earlier call from its
-    /// disk.
+    /// Counts the caller as present until the result is dropped. This replaces any earlier call from the
+    /// caller's disk, which is the id of its data directory. Fails if its replica id belongs to another disk.
     fn add_watcher(&self, caller: &Member, report: Report) -> io::Result<Leaving<'_>> {
         let id = report.replica;
+        // A random number tells this call from the follower's earlier and later ones.
         let call = fastrand::u64(..);
         // An id never moves to another disk. A caller with a member's id and another disk is thus a copy.
         if self.members().all.get(&id).is_some_and(|member| member.disk != caller.disk) {
@@ -139,7 +146,8 @@ impl Replica {
     }
 
     /// On a leader, holds a follower's call open until that follower has lacked a committed entry for
-    /// `LAG_INTERVAL`. Then replies with the leader's committed sequence. Fails if this replica doesn't lead.
+    /// `LAG_INTERVAL`. Then replies with the leader's committed sequence, from which the follower learns how
+    /// far behind it is. Fails if this replica doesn't lead.
     pub(super) async fn hold_lag_watch(&self, follower: ReplicaId) -> io::Result<Reply> {
         let mut applied = self.machine.next.subscribe();
         let mut serving = self.is_serving.subscribe();
@@ -150,6 +158,7 @@ impl Replica {
                 return Ok(Reply::Sequence(self.machine.stream.committed()));
             }
             // The follower has kept up, so the next check waits for a new entry or the end of the leadership.
+            // `is_serving` becomes `None` when this replica is about to close.
             tokio::select! {
                 biased;
                 _ = serving.wait_for(Option::is_none) => {}
@@ -165,10 +174,13 @@ impl Replica {
     async fn lags_after_interval(&self, follower: ReplicaId) -> bool {
         let committed_end = next_index(self.machine.log.state().committed);
         tokio::time::sleep(LAG_INTERVAL).await;
+        // `matched` has the index after the last entry that each replica is known to have.
         self.matched().get(&follower).is_none_or(|follower_end| *follower_end < committed_end)
     }
 
-    /// Sends a heartbeat, because the follower may have missed or lost entries, or have a higher vote.
+    /// Makes the leader contact a follower at once: ends openraft's pause between retries to that follower,
+    /// and sends a heartbeat. The reply shows whether the follower has missed or lost entries, or has a
+    /// higher vote.
     async fn greet(&self, follower: ReplicaId) -> io::Result<()> {
         self.raft.trigger().reset_backoff([follower]).await.map_err(io::Error::other)?;
         self.raft.trigger().heartbeat().await.map_err(io::Error::other)

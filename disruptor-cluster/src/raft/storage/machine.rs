@@ -10,6 +10,10 @@
 //!
 //! A stream that leads has its own changes already, and applies only their commits. It can't take another
 //! leader's entries, because it has events that may never be committed. It must be opened again first.
+//!
+//! A *run* lasts from opening the stream until closing it. A *catch-up* copies the leader's events and
+//! consumers into this replica's files, as when a snapshot is installed. The stream is *partial* until that
+//! copy is complete.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -106,8 +110,8 @@ pub(crate) struct State {
     pub(crate) checkpointed: Option<Id>,
     /// While a snapshot is being installed: the sequence after the leader's last event.
     pub(crate) installing: Option<Sequence>,
-    /// Whether a catch-up has begun and not ended. No entry would bring what it has left out, so the replica
-    /// takes none.
+    /// Whether a catch-up has begun and not ended. The replica takes no entries meanwhile, because entries
+    /// wouldn't bring the data that the catch-up hasn't copied yet.
     pub(crate) is_partial: bool,
     /// Set if the leader's events begin at this sequence, after the end of this stream.
     pub(crate) restart_at: Option<Sequence>,
@@ -127,7 +131,8 @@ impl State {
         self.unfinished.as_ref().map_or(&self.applied, |value| &value.before)
     }
 
-    /// Collects the chunks of a saved state or a dead letter. Returns them all once `part` is the last.
+    /// Collects the chunks of a value, which is a saved state or a dead letter. Returns them all once `part`
+    /// is the last, and `None` until then.
     fn assemble(&mut self, part: &Part) -> Option<Vec<Part>> {
         let is_first = part.offset == 0;
         if is_first && part.is_last() {
@@ -136,7 +141,8 @@ impl State {
         if is_first {
             self.unfinished = Some(Unfinished { parts: Vec::new(), before: self.applied.clone() });
         }
-        // Ignore a chunk whose predecessors are missing. A snapshot has replaced them, and brought the value.
+        // Ignore a chunk whose predecessors are missing. That happens after a snapshot that was taken between
+        // the chunks, and the snapshot has brought the whole value.
         let value = self.unfinished.as_mut().filter(|value| value.next_offset() == part.offset)?;
         value.parts.push(part.clone());
         if !part.is_last() {
@@ -161,7 +167,8 @@ impl State {
     /// replica has proposed the entry.
     fn note_entry(&mut self, id: Id, content: Content, next: Sequence, is_own: bool) {
         match content {
-            // A new leader begins, so the rest of an earlier leader's value will never come.
+            // Each new leader begins with a blank entry. If the earlier leader has sent only some chunks of a
+            // saved state or a dead letter, the rest will never come.
             Content::Blank => self.unfinished = None,
             Content::Change(change) => self.applied.note(&change, is_own),
             Content::Members(members) => self.applied.members = (Some(id), members),
@@ -182,8 +189,8 @@ impl Applied {
             // A value in chunks counts only with its last chunk.
             Change::State(part) | Change::DeadLetter(part) if !part.is_last() => {}
             Change::State(part) => self.note_saved_state(part),
-            // A follower counts a dead letter when it writes it, because its numbers may differ from the
-            // leader's.
+            // A follower counts a dead letter in `add_dead_letter` instead. The entry has the leader's number
+            // for the letter, and the follower's own number may differ.
             Change::DeadLetter(_) if !is_own => {}
             Change::DeadLetter(Part { next: number, .. }) => {
                 self.dead_letters = self.dead_letters.max(*number + 1);
@@ -198,9 +205,10 @@ impl Applied {
     /// Remembers the sequence of a consumer's large saved state, so that a new leader needn't send that state
     /// again. `part` is the state's last chunk.
     fn note_saved_state(&mut self, part: &Part) {
+        // Forget the consumer's previous state, which this one replaces even if it isn't remembered below.
         self.large_states.remove(&part.consumer);
-        // A group or a note can change without a new sequence, so it is always sent again. A service's
-        // snapshot doesn't count as a note here.
+        // A group or a note can change without a new sequence, so it is always sent again. `is_awaited`
+        // recognises both by name. It excludes the notes that hold a service's snapshot.
         let is_group_or_note = is_awaited(&part.consumer);
         if part.total >= LARGE_STATE_BYTES && !is_group_or_note {
             self.large_states.insert(part.consumer.clone(), part.next);
@@ -255,7 +263,9 @@ impl Shared {
         Ok(())
     }
 
-    /// Stores a dead letter that the leader has sent, and counts it as replicated if all earlier ones are.
+    /// Stores a dead letter that the leader has sent. `applied.dead_letters` counts how many of this
+    /// replica's dead letters, from the oldest on, the group is known to have. This adds the letter to that
+    /// count if it is the next one.
     pub(crate) fn add_dead_letter(&self, stored: &[u8]) -> io::Result<()> {
         let number = self.consumers.add_dead_letter(stored).map_err(io::Error::other)?;
         let mut state = self.state();
@@ -268,7 +278,8 @@ impl Shared {
         Ok(())
     }
 
-    /// Writes a leader's change to the files of the consumers.
+    /// Writes a leader's change to the files of the consumers. For a saved state or a dead letter, `parts`
+    /// has all its chunks. For other changes, it is empty.
     fn write(&self, change: &Change, parts: &[Part]) -> io::Result<()> {
         match change {
             Change::Begin(names) => self.undo_uncommitted(names),
@@ -295,6 +306,7 @@ impl Shared {
         self.keep_only(names)?;
         let positions = self.state().applied.positions.clone();
         for (consumer, position) in positions {
+            // Progress over an empty range sets the position, even if that moves the consumer back.
             let reset = Progress { consumer, from: position, position, outcomes: Vec::new() };
             self.consumers.apply(&reset).map_err(io::Error::other)?;
         }
@@ -319,8 +331,10 @@ impl Shared {
 
     /// Makes the consumers' positions and the events below `end` durable.
     fn sync_stream(&self, end: Sequence) -> io::Result<()> {
+        // This does nothing on a real machine. It is where the simulation makes the disk fail.
         self.world.check_disk()?;
-        // The positions come first, because they may let retention make room for the events.
+        // Store the positions first. That may let retention remove old events, and so free disk space for the
+        // new ones.
         self.stream.store_positions().map_err(io::Error::other)?;
         self.sync_events(end)
     }
@@ -337,15 +351,17 @@ impl Shared {
     /// the log as it is now.
     fn next_checkpoint(&self, stored: &Checkpoint, applied: Applied) -> Checkpoint {
         let mut log = self.log.state();
-        // A group's first entry has its members. Until the founder has that entry, it must not store its new
-        // history and vote, so it keeps the old ones.
+        // The history is the id of the Raft log. The replica that founds a group must not store it, or its
+        // vote, before the first entry, which names the members. A crash could otherwise leave a history
+        // without members, and no replica could found the group any more. Until then, keep the stored values.
         let has_first_entry = log.end > 0 || applied.last.is_some();
         let history = if has_first_entry { log.history } else { stored.history };
         let vote = if has_first_entry { log.vote } else { stored.vote };
         let first_needed_record = log.first_needed_record(applied.last);
         let needed_records = (first_needed_record, log.end);
         drop(log);
-        // `past` says where the events come from, and outlives the history if the replica is renewed.
+        // `past` says where the stream's events come from. It is stored separately, because a replica that
+        // starts over with an empty log loses its history, but keeps its events.
         let past = history.map_or(stored.past, Past::Raft);
         Checkpoint { history, past, vote, applied, log: needed_records, ..*stored }
     }
@@ -354,15 +370,16 @@ impl Shared {
     fn release_records_before(&self, first_needed: Sequence) -> io::Result<()> {
         let mut wal = self.log.wal();
         wal.release(first_needed);
-        // Released records may stay on the disk for long if the log is quiet. With retention by age, erase
-        // them, or the log would keep events that the stream has removed.
+        // `release` only allows the removal, and a quiet log may keep the records for long. With retention by
+        // age, erase them from the disk, or the log would keep events that the stream has removed.
         if let Some(age) = self.stream.retention_age() {
             wal.erase(first_needed, age)?;
         }
         Ok(())
     }
 
-    /// Marks the stream as partial, before a catch-up changes its files.
+    /// Marks the stream as partial, before a catch-up changes its files. The mark is an empty file, so that
+    /// it survives a crash.
     pub(crate) fn begin_catch_up(&self) -> io::Result<()> {
         if self.partial_path.exists() {
             // An earlier attempt may have failed to sync the mark.
@@ -394,7 +411,8 @@ impl Shared {
         Ok(())
     }
 
-    /// Replaces the record of what is applied with that of a snapshot.
+    /// Replaces the record of what is applied with that of a snapshot. This also drops the chunks of an
+    /// unfinished value, and makes the snapshot openraft's current one.
     fn replace_applied(&self, applied: Applied) {
         let mut state = self.state();
         // The count of dead letters stays this replica's own, because the leader's numbers may differ.
@@ -411,7 +429,7 @@ impl Machine {
         Self(Arc::new(shared))
     }
 
-    /// Runs a job that waits for the disk.
+    /// Runs a job that waits for the disk, away from the node's thread, which must never block.
     pub(crate) fn unblock<T: Send + 'static, F: FnOnce(&Shared) -> T + Send + 'static>(
         &self,
         job: F,
@@ -429,7 +447,7 @@ impl Machine {
         }
     }
 
-    /// Applies a committed entry to the stream. Fails once the run has ended, or if the stream has led and
+    /// Applies a committed entry to the stream. Fails once the stream is closed, or if the stream has led and
     /// the entry is another leader's.
     pub(crate) async fn apply_entry(&self, StoredEntry { id, content }: StoredEntry) -> io::Result<()> {
         let (is_own, old_next) = {
@@ -472,9 +490,12 @@ impl Machine {
             return Ok(next);
         }
         if !is_own {
+            // Limit the events that are only in memory. The leader does that after each batch that it
+            // proposes.
             self.wait_for_journal().await;
         }
-        // Committing takes time for each event's id and timer.
+        // Committing does work for each event, such as recording its id and its timer. So a large batch is
+        // committed in a job, where it can't hold up the node's thread.
         let committed = if events.bytes() < LARGE_BYTES {
             self.stream.commit(&events.0)
         } else {
@@ -503,6 +524,8 @@ impl Machine {
 impl RaftSnapshotBuilder<Types> for Machine {
     type SnapshotData = SnapshotData;
 
+    /// Only records what is applied. A snapshot holds no events or consumers: the replica that installs it
+    /// fetches those from the leader.
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         let mut state = self.state();
         state.snapshot = Some(state.applied.clone());
@@ -530,7 +553,8 @@ impl RaftStateMachine<Types> for Machine {
             if let Some(responder) = responder {
                 responder.send(());
             }
-            // A long backlog must not keep the node's thread from sending its pings.
+            // One thread runs all groups and connections of this node. Yield during a long backlog, so that
+            // the thread still sends its pings. Otherwise the other nodes would hold elections.
             if bytes_since_pause >= LARGE_BYTES {
                 bytes_since_pause = 0;
                 tokio::task::yield_now().await;
@@ -549,6 +573,7 @@ impl RaftStateMachine<Types> for Machine {
         data: SnapshotData,
     ) -> io::Result<()> {
         let SnapshotData { applied, copy_stream } = data;
+        // A stream that has led may have uncommitted events, so it must be opened again first.
         if self.state().leading.is_some() {
             return Err(deposed());
         }

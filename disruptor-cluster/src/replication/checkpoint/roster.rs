@@ -1,5 +1,6 @@
-//! The voters of a term. A vote belongs to a replica on a disk, not to a node's name: a server with an
-//! emptied disk doesn't have the events that it once confirmed.
+//! The voters of a term, which is one leader's time in office. A vote belongs to a replica on a disk, not to
+//! a node's name: a server with an emptied disk doesn't have the events that it once confirmed. So each
+//! replica's directory has an id, its *instance*, which the roster records beside the node's name.
 
 use std::collections::BTreeMap;
 
@@ -54,14 +55,15 @@ impl Roster {
         self.has_name(node) && !self.has(node, Some(instance))
     }
 
-    /// Whether the instance of some voter is missing. Either that voter runs an earlier version, which
-    /// reports none, or its instance isn't recorded yet.
+    /// Whether some voter may run an earlier release of this software. Such a release reports no instance, so
+    /// this is true if any voter's instance is missing, even if it just isn't recorded yet.
     pub(crate) fn has_earlier_version(&self) -> bool {
         self.instances.len() < self.names.len()
     }
 
-    /// Returns the name under which this replica became a voter, if its node has another name now. A copy of
-    /// a voter's directory has the same instance, so this can't tell a renamed voter from its clone.
+    /// Returns the name under which the roster has this `instance`, if the replica's node is now called
+    /// `node` and has no vote under that name. A copy of a voter's directory has the same instance, so this
+    /// can't tell a renamed voter from its clone.
     pub(crate) fn former_name(&self, node: &str, instance: Option<u64>) -> Option<&str> {
         let (recorded_name, _) = self.instances.iter().find(|(_, known)| Some(**known) == instance)?;
         let votes_under_current_name = self.has(node, instance);
@@ -81,13 +83,16 @@ impl Roster {
         Self { names, instances }
     }
 
-    /// Returns each voter's name after `renamed`, in the order of `self.names`.
+    /// Returns each voter's new name, in the order of `self.names`. `current` maps a voter's name in the
+    /// roster to the name that its node has now. With `None`, the voter keeps its name, unless another takes
+    /// it.
     fn new_names<'a>(&self, current: impl Fn(&str) -> Option<&'a str>) -> Vec<String> {
         let mut names = self.names.clone();
         for (voter, old_name) in self.names.iter().enumerate() {
             let Some(new_name) = current(old_name) else { continue };
             match names.iter().position(|name| name == new_name) {
-                // The name is taken, so swap with its owner. No two voters may share a name.
+                // No two voters may share a name, so the voter that has this name gets the other's in
+                // exchange.
                 Some(owner) => names.swap(voter, owner),
                 None => new_name.clone_into(&mut names[voter]),
             }

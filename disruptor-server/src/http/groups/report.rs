@@ -14,7 +14,8 @@ use crate::http::problem::{ApiError, OtherResponses, json};
 
 const EXAMPLE: &str = r#"JSON such as {"sequences": [41, 42]}"#;
 
-/// Applies a report to these sequences, and returns the sequences that were ignored.
+/// Applies a report (an ack, an extension, a nack or a rejection) to these sequences. Returns the sequences
+/// that the group has ignored, because they are finished, are with another worker, or were never delivered.
 type Call = dyn FnOnce(&Group, &[Sequence]) -> Result<Vec<Sequence>, GroupError> + Send;
 
 /// Applies a worker's report to its group, and responds with the sequences that the group has ignored.
@@ -27,6 +28,7 @@ async fn report(
     let hosted = find_writable(app, &names.pipeline)?;
     let count = sequences.len();
     let group = find_group(hosted.pipeline.stream(), &names.group)?;
+    // `change` runs the closure on a thread that may block, and returns once the change is replicated.
     let ignored = change(app, hosted, move |_| Ok(call(&group, &sequences)?)).await?;
     Ok(json(StatusCode::OK, &build!(Accepted { accepted: (count - ignored.len()) as u64, ignored })))
 }

@@ -22,6 +22,7 @@ struct Page {
     reading: Reading,
     /// From the first sequence that was requested to the pipeline's end at the time of the request.
     range: Range<Sequence>,
+    /// The size of the events that the page has so far.
     bytes: usize,
     is_complete: bool,
 }
@@ -31,6 +32,7 @@ impl Page {
     /// request for the next page then gets that error with its status.
     async fn next(&mut self) -> Result<Bytes, ApiError> {
         loop {
+            // A large event comes in several chunks, and the page can't end between them.
             let is_full = self.bytes >= MAX_PAGE_BYTES && !self.reading.is_within_event();
             if is_full {
                 return Ok(self.close(true));
@@ -46,7 +48,9 @@ impl Page {
         }
     }
 
-    /// Returns the last part of the page after reading has ended, or the error if the page can't end here.
+    /// Returns the last part of the page after reading has ended. If reading has ended early, the page just
+    /// ends after its last event. That is impossible before the first event or in the middle of one, and the
+    /// result is then an error.
     fn close_after(&mut self, end: End) -> Result<Bytes, ApiError> {
         let has_reached_limit = self.reading.has_reached_limit();
         let ends_with_whole_event = self.bytes > 0 && !self.reading.is_within_event();
@@ -62,7 +66,8 @@ impl Page {
     /// an error has ended the page, so that more events may follow.
     fn close(&mut self, is_cut_short: bool) -> Bytes {
         self.is_complete = true;
-        // A consumer reports 0 until it has begun to read, but the next page must not start before this one.
+        // `next` is where the client's next page begins. `next_sequence` is 0 until the consumer has begun to
+        // read, so keep it from lying before this page's start.
         let next = self.reading.next_sequence().max(self.range.start);
         let has_more = is_cut_short && next < self.range.end;
         format!("],\"next\":{next},\"more\":{has_more}}}\n").into()
@@ -72,12 +77,14 @@ impl Page {
 /// Returns the body of a page, or the error that occurs before its first event.
 pub(super) async fn body(reading: Reading, range: Range<Sequence>) -> Result<Body, ApiError> {
     let mut page = Box::new(Page { reading, range, bytes: 0, is_complete: false });
+    // Read the first part before the response begins, so that an error can still set the HTTP status.
     let head = [Bytes::from_static(b"{\"events\":["), page.next().await?];
     let rest = stream::try_unfold(page, async |mut page| {
         if page.is_complete {
             return Ok(None);
         }
-        // Breaking the connection tells the client that the page is incomplete.
+        // The status has been sent, so an error can only break the connection. That tells the client that the
+        // page is incomplete.
         let part = page.next().await.map_err(|_| io::Error::from(io::ErrorKind::UnexpectedEof))?;
         Ok::<_, io::Error>(Some((part, page)))
     });

@@ -1,4 +1,7 @@
 //! Checks that a reader resumes in the pipeline that it has read before, and not in a replacement.
+//!
+//! The reader names its last event by sequence, and optionally by time and *instance id*. The instance id is
+//! a random number that a pipeline gets when it is created.
 
 use axum::body::Body;
 use axum::http::{HeaderMap, Request, StatusCode};
@@ -39,11 +42,13 @@ impl LastEvent {
         if let Some(leader) = Leader::find(app, outputs_of.unwrap_or(name), headers).await? {
             return self.check_with_leader(leader, app, name, caller, headers).await;
         }
+        // There is no other leader to ask. The pipeline was replaced, unless the event may still arrive here.
         self.confirm_absent(app, name, hosted, outputs_of).await?;
         Err(replaced(name, self))
     }
 
-    /// Fails with 410 if the event's instance id shows that this pipeline lacks the event.
+    /// Fails with 410 if the reader got the event from another pipeline with this name. A pipeline that was
+    /// restored from a backup of that one passes, if the backup includes the event.
     fn check_instance(self, name: &str, hosted: &Hosted) -> Result<(), ApiError> {
         let Some(instance) = self.instance else { return Ok(()) };
         if hosted.lacks(instance, self.sequence) { Err(replaced(name, self)) } else { Ok(()) }
@@ -56,7 +61,8 @@ impl LastEvent {
         if has_other_time { Err(replaced(name, self)) } else { Ok(()) }
     }
 
-    /// Succeeds only if this server lacks the event, both before and after it has confirmed that it leads.
+    /// Succeeds only if the event is certainly missing: this server lacks it, both before and after
+    /// confirming that it still leads. Otherwise fails, usually with an error that tells the reader to retry.
     async fn confirm_absent(
         self,
         app: &Shared,
@@ -110,10 +116,12 @@ impl LastEvent {
 /// Returns the replicated service whose outputs the pipeline `name` holds, if any.
 fn replicated_service_of<'a>(app: &Shared, name: &str, hosted: &'a Hosted) -> Option<&'a str> {
     let service = hosted.pipeline.spec().service.as_deref()?;
+    // A service is two pipelines, and both name it: its log, which has the service's name, and its outputs.
     let is_log = service == name;
     if !is_log && app.cluster.as_ref()?.has(service) { Some(service) } else { None }
 }
 
+/// Returns the 410 for a reader whose `last` event isn't in the pipeline `name`.
 fn replaced(name: &str, last: LastEvent) -> ApiError {
     let detail = format!("the pipeline `{name}` was replaced: it doesn't have the event {last}");
     ApiError::new(StatusCode::GONE, detail)

@@ -123,8 +123,10 @@ pub(super) async fn call(
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, ApiError> {
+    // `Request` takes a query's options for calls too. A call has only the timeout.
     let options = QueryOptions { timeout: options.timeout, ..QueryOptions::default() };
     let target = Target { service: &pipeline, route: Route::Call };
+    // Only HTTP's fast path needs to know when a call is logged.
     let on_logged = || ();
     respond(&app, Request { target, options, caller, access, headers: &headers }, body, &on_logged).await
 }
@@ -202,7 +204,8 @@ pub(super) struct Request<'a> {
     pub(super) headers: &'a HeaderMap,
 }
 
-/// Responds to a call or a query. `on_logged` runs once a call has its place in the log.
+/// Responds to a call or a query. `on_logged` runs once a call has its place in the log, so that HTTP's fast
+/// path can start the connection's next request before this one has its reply.
 pub(super) async fn respond(
     app: &App,
     request: Request<'_>,
@@ -218,11 +221,14 @@ pub(super) async fn respond(
 
     let timeout = check_timeout(options.timeout.unwrap_or(DEFAULT_TIMEOUT_SECONDS))?;
     let id = if route == Route::Call { idempotency_key(headers)? } else { None };
+    // `_memory` keeps the body counted in the memory budget until this function returns.
     let (body, _memory) = read_all(app, name, caller, headers, body).await.map_err(with_size_help)?;
     check_size(&body, max_bytes)?;
+    // Convert a text body to plain UTF-8. The service parses it later.
     let body = decode(body, headers)?;
 
     let arrived = Instant::now();
+    // The service gets this verified identity as its caller. `caller` here is only the client's address.
     let identity = access.caller();
     let replied = match route {
         Route::Call if body.is_empty() => return Err(no_input()),
@@ -246,7 +252,8 @@ fn with_size_help(failure: ApiError) -> ApiError {
     if failure.has_code(Code::TooLarge) { failure.help(SIZE_HELP) } else { failure }
 }
 
-/// Appends a call to the log with `append`, runs `on_logged`, and waits for the reply.
+/// Appends a call to the log with `append`, runs `on_logged`, and waits for the reply. While the service is
+/// busy or recovering, `append` is retried for a limited time.
 async fn call_and_wait(
     app: &App,
     service: &ServiceHost,
@@ -260,7 +267,8 @@ async fn call_and_wait(
     wait_for_reply(responding, arrived + timeout).await
 }
 
-/// Returns which call a query must wait for, and for how long. A linearizable query asks the cluster.
+/// Returns which call a query must wait for, and for how long. A linearizable query must also wait for every
+/// call that was committed before it, so this asks the cluster for the last such sequence.
 async fn limits_of_query(
     app: &App,
     service: &ServiceHost,
@@ -277,12 +285,13 @@ async fn limits_of_query(
     Ok(limits)
 }
 
-/// Tries once to append a call to the service's log, for a request whose head has passed all checks. Returns
-/// `None` if the call wasn't appended. Otherwise the future gives the body of the response, and has the
-/// default timeout.
+/// Tries once to append a call to the service's log. This is the shortcut for a request that repeats an HTTP
+/// head which has already passed all checks. Returns `None` if the call wasn't appended: the request must
+/// then take the usual path, which finds and reports the reason. Otherwise the future gives the body of the
+/// response, and has the default timeout.
 ///
-/// `id` is the idempotency key. `may_call` checks the rate limit. It also counts the call, so it runs only
-/// after the other checks.
+/// `id` is the idempotency key. `may_call` checks the rate limit, and counts the call against that limit, so
+/// it runs only after the other checks.
 pub(super) fn try_call(
     app: &App,
     name: &str,

@@ -42,6 +42,7 @@ impl<'a> Kind<'a> for &'a HttpStage {
 
     fn check(&self, check: &mut Check<'_>) {
         match self.url.parse::<Uri>().map_err(|error| error.to_string()).and_then(|url| Origin::of(&url)) {
+            // The URL is valid. Check that the operator allows requests to its host.
             Ok(origin) => check.origin(&origin),
             Err(reason) => {
                 let help = "write it as in `https://hooks.example.com/orders`";
@@ -68,6 +69,7 @@ impl<'a> Kind<'a> for &'a HttpStage {
     fn build(&self, context: &Context<'_>) -> Recipe {
         let permissions = Arc::clone(&context.environment.permissions);
         let endpoint = Arc::new(Endpoint::new(self, permissions, context.source()));
+        // The concurrent stage starts from the serial recipe too, because it needs the same retry settings.
         let mut recipe = serial_recipe(self, Arc::clone(&endpoint));
         if self.concurrency > 1 {
             use_concurrent_handler(&mut recipe, self.concurrency as usize, endpoint, context);
@@ -83,10 +85,12 @@ impl<'a> Kind<'a> for &'a HttpStage {
             .collect()
     }
 
+    /// False, because "host" means this server's machine: the stage uses none of its programs or directories.
     fn uses_host(&self) -> bool {
         false
     }
 
+    /// Empty, because targets are the pipelines that a stage publishes to, and not URLs.
     fn targets(&self) -> Vec<(String, &'a str)> {
         Vec::new()
     }
@@ -109,6 +113,8 @@ fn use_concurrent_handler(
     // This handler retries by itself, with the recipe's policy.
     let retry = recipe.retry();
     let backoff = recipe.backoff();
+    // The handler starts requests long after it has taken their events. Before each request, it checks with
+    // the lease that this server still leads the pipeline.
     let lease = Lease::new(&context.environment.neighbours, context.definition);
     recipe.make = Arc::new(move |link| {
         let schedule = schedule::Schedule::new(concurrency, retry.clone(), backoff.clone());
@@ -132,7 +138,7 @@ fn check_headers(stage: &HttpStage, check: &mut Check<'_>) {
 
 fn check_signing_secrets(stage: &HttpStage, check: &mut Check<'_>) {
     for (pointer, secret) in signing_secrets(stage) {
-        // `Check::secrets` reports a masked secret as missing.
+        // A secret that is given as `***` is skipped here, because `Check::secrets` reports it as missing.
         let is_masked = secret.reveal() == Secret::HIDDEN;
         if !is_masked && signature::decode(secret).is_none() {
             let text = "a signing secret must be `whsec_` followed by 24 to 64 bytes in Base64";
@@ -144,7 +150,7 @@ fn check_signing_secrets(stage: &HttpStage, check: &mut Check<'_>) {
     }
 }
 
-/// Returns the secrets that sign requests, with their pointers.
+/// Returns the secrets that sign requests, each with its JSON pointer in the stage's definition.
 fn signing_secrets(stage: &HttpStage) -> impl Iterator<Item = (String, &Secret)> {
     let all = [("/secret", &stage.secret), ("/previous_secret", &stage.previous_secret)];
     all.into_iter().filter_map(|(pointer, secret)| Some((pointer.to_owned(), secret.as_ref()?)))

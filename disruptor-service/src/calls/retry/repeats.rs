@@ -1,5 +1,8 @@
-//! Compares the calls that a client sends again on a connection with their entries in the log. A copy of a
-//! client, such as a forked process, gives the same numbers to other calls, which must not get these replies.
+//! Compares the calls that a client sends again on a connection with their entries in the log.
+//!
+//! A client numbers its calls, and a call with a known number normally gets the stored reply. But a copy of a
+//! client, such as a forked process, uses the same numbers for different calls. Those calls must not get the
+//! stored replies, so their inputs are compared first.
 
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -30,7 +33,8 @@ pub(crate) struct Repeat {
 pub enum RepeatedInput {
     /// The input, encoded as in the log.
     Encoded(Vec<u8>),
-    /// The body of the request, of which this build can't make an input. An earlier build may have.
+    /// The body of the request, if this build can't parse it as an input. An earlier build may have parsed
+    /// and logged it.
     Unparsed(Vec<u8>),
 }
 
@@ -39,8 +43,9 @@ impl RepeatedInput {
     fn matches<D: Declaration>(&self, logged: &[u8]) -> bool {
         match self {
             Self::Encoded(input) => is_same_input::<D>(input, logged),
-            // This build can't make an input of the body. But an input that is logged as JSON often equals
-            // its request's body, so compare the two as JSON.
+            // This build can't parse the body as an input. But an input that is logged as JSON often equals
+            // its request's body, so compare the two as JSON. The hash ignores whitespace and the order of
+            // keys.
             Self::Unparsed(body) => Body::json(body).hash() == Body::json(logged).hash(),
         }
     }
@@ -64,6 +69,8 @@ struct Completion<F: Fn()> {
 }
 
 impl<F: Fn()> Completion<F> {
+    /// Runs `compare` and stores its result, unless nobody waits for it any more. `self` is then dropped,
+    /// which calls `on_done`.
     fn complete(self, compare: impl FnOnce() -> Compared) {
         if let Some(result) = self.result.upgrade() {
             result.get_or_init(compare);
@@ -74,7 +81,8 @@ impl<F: Fn()> Completion<F> {
 impl<F: Fn()> Drop for Completion<F> {
     fn drop(&mut self) {
         if let Some(result) = self.result.upgrade() {
-            // There is no result yet only if the job has panicked or has never run.
+            // There is no result yet only if the job has panicked or has never run. `Recovering` is used
+            // because it makes the client retry, even though the service may not be recovering.
             result.get_or_init(|| Err(CallError::Recovering));
             (self.on_done)();
         }
@@ -145,7 +153,7 @@ impl Logged {
     }
 }
 
-/// Reads on to the entry with this sequence, and compares it with the input.
+/// Advances `consumer` to the entry with this sequence, and compares that entry with the input.
 fn compare_with_entry<D: Declaration>(
     consumer: &mut Consumer,
     sequence: Sequence,
@@ -156,7 +164,8 @@ fn compare_with_entry<D: Declaration>(
             Ok(Some(entry)) if entry.sequence <= sequence => entry,
             // Retention has removed the entry: `first` is the oldest that is left.
             Err(ConsumeError::Gone { first, .. }) if first > sequence => return Ok(Logged::Removed),
-            // The log has ended, has skipped the entry, or can't be read.
+            // The log has ended, has skipped the entry, or can't be read. The service may not be recovering,
+            // but this error makes the client retry.
             Ok(_) | Err(_) => return Err(CallError::Recovering),
         };
         if entry.sequence == sequence {

@@ -1,4 +1,8 @@
 //! The schemas of all builds that have written data, and whether a build can read all of them.
+//!
+//! A *part* of a contract is one type whose values are stored, such as the input or a stage's state. A *path*
+//! names a place in a part's type. A *break* is a change at a path that keeps a new type from reading old
+//! data. A build *confirms* a break by calling `accept_type_change`, and is refused otherwise.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::json::{self, Breaks, OldData};
 use super::{Contract, Direction, StoredType};
 
-/// The part of a stage's state is this, followed by the stage.
+/// The name of the part for a stage's state is this prefix, followed by the stage.
 pub(crate) const STATE_PREFIX: &str = "state.";
 
 pub(crate) const INPUT: &str = "input";
@@ -25,7 +29,8 @@ pub(crate) struct History(pub(crate) BTreeMap<String, Vec<Written>>);
 pub(crate) struct Written {
     #[serde(flatten)]
     stored: StoredType,
-    /// The later changes that were confirmed. Another text for a reason would ask for the confirmation again.
+    /// The breaks of this type's data that later builds have confirmed, each as its path and its reason.
+    /// Reasons are compared as text, so rewording a reason makes users confirm that break again.
     #[serde(default, skip_serializing_if = "Breaks::is_empty")]
     accepted: Breaks,
 }
@@ -79,11 +84,14 @@ impl History {
 struct NewType<'a> {
     /// The part's name, such as `input`.
     name: &'a str,
+    /// The schema of what the type writes. The history records this one.
     written: StoredType,
+    /// The schema of what the type accepts, which may be more, such as a missing field.
     read: StoredType,
 }
 
 impl NewType<'_> {
+    /// Whether this part is the JSON inside an input of bytes or text, which is logged as the client sent it.
     fn is_raw(&self) -> bool {
         self.name == RAW_INPUT
     }
@@ -93,7 +101,7 @@ impl NewType<'_> {
     }
 
     /// Returns the changes that keep this type from reading the data of an old type. `is_previous` says that
-    /// no build lies between the two.
+    /// no build lies between the two. Only then is a field that replaces another one reported as a rename.
     fn breaks(&self, old: &StoredType, is_previous: bool) -> Breaks {
         let mut breaks = Breaks::new();
         if *old != self.written {
@@ -115,7 +123,8 @@ impl Admission<'_> {
     /// Compares a part's new type with its old `types`, and judges each change that breaks their data.
     fn check(&mut self, new: &NewType<'_>, types: &mut [Written]) {
         let confirmed: BTreeSet<_> = types.iter().flat_map(|old| old.accepted.clone()).collect();
-        // If the new type isn't in the history yet, its predecessor is the last type there.
+        // A type that isn't in the history yet directly follows the last type there, so only that pair is
+        // checked for renamed fields.
         let predecessor_index = if new.is_among(types) { None } else { types.len().checked_sub(1) };
         for (index, old) in self.types_to_compare(new, types).iter_mut().enumerate() {
             let is_previous = predecessor_index == Some(index);
@@ -124,24 +133,27 @@ impl Admission<'_> {
         }
     }
 
-    /// Returns the old `types` that the new type must be able to read. Usually these are all of them. A
-    /// rollback to an old type may need only the types before that one.
+    /// Returns the old `types` that the new type must be able to read. Usually these are all of them. If the
+    /// build rolls back to a type in the history, only the types before that one may need a check.
     fn types_to_compare<'t>(&self, new: &NewType<'_>, types: &'t mut [Written]) -> &'t mut [Written] {
-        // A rollback can leave the later types to the sequencer, which stops at a value that the build can't
-        // read. But the sequencer can't check a raw input, which a stage parses.
+        // With `JudgedByData`, the types after the rollback's target needn't be compared: during recovery,
+        // the sequencer decodes the log, and stops at a value that the build can't read. That doesn't work
+        // for a raw input, because a stage parses it, and not the sequencer.
         let relies_on_sequencer = self.rollback == Rollback::JudgedByData && !new.is_raw();
         if !relies_on_sequencer {
             return types;
         }
-        // After a confirmed change, a later value could be misread without an error. Without one, the later
-        // types just allow more values.
+        // The rollback is safe only if no break of its target was confirmed. The later types then just allow
+        // more values. After a confirmed break, this build could misread a later value without an error.
         let is_safe_rollback = |old: &Written| old.stored == new.written && old.accepted.is_empty();
         let end = types.iter().position(is_safe_rollback).unwrap_or(types.len());
         &mut types[..end]
     }
 
-    /// Accepts each of the changes to `old` that this or an earlier build has confirmed, and refuses the
-    /// others. `confirmed` has the path and the reason of each change that earlier builds have confirmed.
+    /// Accepts or refuses each of the `breaks` of the type `old`. A break that this build confirms, or that
+    /// was accepted for `old` before, is recorded in `old.accepted`. Any other goes into `self.refused`.
+    /// `confirmed` has the path and the reason of each break that earlier builds have confirmed, for any type
+    /// of this part.
     fn judge(&mut self, breaks: Breaks, old: &mut Written, confirmed: &BTreeSet<(String, String)>) {
         for (path, reason) in breaks {
             let confirmation = confirmation(&path, &reason, confirmed);
@@ -199,11 +211,13 @@ fn refuse(refused: &BTreeMap<String, Refused>) -> Result<(), String> {
     ))
 }
 
-/// Adds to `breaks` each change that keeps the new type from reading the old type's data.
+/// Adds to `breaks` each change that keeps the new type from reading the old type's data. `path` is where the
+/// two types are in the contract, and `data` holds facts about the old data that its schema lacks.
 fn compare(old: &StoredType, new: &StoredType, path: &str, data: OldData, breaks: &mut Breaks) {
     match (old, new) {
         (StoredType::Json(old), StoredType::Json(new)) => breaks.extend(json::compare(old, new, path, data)),
-        // The layout shows positions and widths, and the schema shows what a type checks.
+        // A binary (postcard) type has a layout and a JSON Schema, and both must be compatible. The layout
+        // has the positions and widths of the fields, and the schema says which values the type accepts.
         (StoredType::Binary(old, old_schema), StoredType::Binary(new, new_schema)) => {
             breaks.extend(json::compare(old_schema, new_schema, path, data));
             breaks.extend(old.compare(new, path));

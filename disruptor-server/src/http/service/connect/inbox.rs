@@ -1,4 +1,7 @@
 //! Hands out a client's calls and queries, if they keep the protocol's order and the client's rate limit.
+//!
+//! A *message* is one WebSocket message, and holds any number of frames. A *request* is a frame with a call
+//! or a query. Only requests count towards the rate limit, which applies to each second.
 
 use std::fmt::Display;
 use std::pin::Pin;
@@ -26,16 +29,19 @@ pub(super) struct Inbox {
     messages: u64,
     /// When the last message arrived, or the rate limit last allowed a part of it.
     pub(super) arrived: Instant,
-    /// The remaining calls and queries of `message` that the rate limit has allowed, and the others.
+    /// How many of the remaining requests of `message` the rate limit has allowed.
     allowed: u32,
+    /// How many further requests of `message` still wait for the rate limit.
     waiting: u32,
+    /// Fires when the rate limit's next second begins. It is set only while requests wait for that.
     next_second: Option<Pin<Box<Sleep>>>,
     /// The lowest number that the next call may have.
     next_call: u64,
-    /// The kind of frame that the first call had.
+    /// The kind of frame that the first call had: `Call` or `BinaryCall`. A connection can't mix them.
     call_kind: Option<u8>,
+    /// The client's last `Ack`: it needs no reply to a call with a lower number.
     pub(super) acknowledged: u64,
-    /// Present if the client speaks version 2.
+    /// The fields that version 2 adds to the hello. Present if the client speaks that version.
     pub(super) extension: Option<Extension>,
 }
 
@@ -57,7 +63,8 @@ impl Inbox {
         }
     }
 
-    /// Takes the first message, and returns its hello.
+    /// Takes the connection's first message, and returns the hello with which it must begin. A request for a
+    /// session that directly follows the hello becomes part of the result.
     pub(super) fn begin(&mut self, message: Bytes) -> Result<Hello, ApiError> {
         self.extension = Extension::of_hello(&message);
         self.accept(message)?;
@@ -72,6 +79,7 @@ impl Inbox {
         let session = self.take_resume();
         let last_reply = self.extension.and_then(|extension| extension.last_reply);
         let last_reply = last_reply.map(|it| LastReply::new(it.number, it.sequence));
+        // `Peer::identify` fills in `caller` later, from the verified identity.
         Ok(Hello { client, since, caller: None, session, last_reply })
     }
 
@@ -101,8 +109,9 @@ impl Inbox {
         Ok(())
     }
 
-    /// Waits until the rate limit allows more requests. Requests aren't refused, because that would break
-    /// the order of the calls.
+    /// Waits until the rate limit allows at least one of the message's remaining requests, if there are any.
+    /// Requests over the limit are delayed instead of refused, because a refusal would break the order of the
+    /// calls.
     fn poll_allowance(&mut self, peer: &Peer, context: &mut Context<'_>) -> Poll<()> {
         while self.allowed == 0 && self.waiting > 0 {
             // If the last attempt has used up its second's limit, wait for the next second.
@@ -158,7 +167,7 @@ impl Inbox {
     }
 
     /// Takes the next frame, once `poll_frame` is ready. An `Ack` is applied here, and returns `None`. Fails
-    /// if the frame violates the protocol.
+    /// if the frame violates the protocol. A call's number must be below the last `Ack` plus `credit`.
     #[inline]
     pub(super) fn next_request(&mut self, credit: usize) -> Result<Option<Frame<'_>>, ApiError> {
         let mut frames = Frames::at(&self.message, self.offset);
@@ -177,6 +186,7 @@ impl Inbox {
             Frame::Query { .. } => self.allowed -= 1,
             Frame::Ack { below } => {
                 self.acknowledged = below;
+                // The client wants no replies below this number, so it may not send such calls any more.
                 self.next_call = self.next_call.max(below);
                 return Ok(None);
             }
@@ -202,7 +212,8 @@ impl Inbox {
         }
     }
 
-    /// Explains why a frame isn't allowed at this point.
+    /// Returns the error for a frame that `keeps_protocol` has rejected. `offset` is where the frame begins
+    /// in its message, and the numbers in the texts are the kinds of frames on the wire.
     #[cold]
     fn misplaced(&self, offset: usize, frame: Frame<'_>, credit: usize) -> ApiError {
         let next = self.next_call;
