@@ -55,11 +55,13 @@ pub(crate) fn point(_step: &str) {
 /// Creates a directory durably, together with any parents that don't exist. Syncing a file doesn't make the
 /// names above it survive a power failure.
 ///
-/// An empty directory is made durable too, because an earlier call may have ended before its sync.
+/// If the directory already exists and is empty, its name is synced again, because the call that created it
+/// may have ended before its sync.
 ///
 /// # Errors
 /// Returns the OS error.
 pub fn create_directories(path: &Path) -> io::Result<()> {
+    // The parent of a relative path such as `data` is the empty path, which ends the recursion.
     if path.as_os_str().is_empty() {
         return Ok(());
     }
@@ -79,7 +81,8 @@ pub fn create_directories(path: &Path) -> io::Result<()> {
     sync_name_if_possible(path)
 }
 
-/// Like [`sync_parent`], but succeeds if the parent is a directory that this process can never sync.
+/// Makes a directory's name durable with [`sync_parent`], but ignores the errors which mean that this process
+/// can never sync the parent.
 fn sync_name_if_possible(directory: &Path) -> io::Result<()> {
     let Err(error) = sync_parent(directory) else { return Ok(()) };
     match error.kind() {
@@ -142,12 +145,14 @@ pub(crate) fn replace_checksummed(path: &Path, contents: &[u8]) -> Result<(), Er
 fn rewrite(path: &Path, contents: &[u8], mode: Option<u32>) -> io::Result<()> {
     let unfinished = path.with_extension("unfinished");
     if let Some(mode) = mode {
-        // A leftover file may have wider permissions. If it can't be removed, the next step fails.
+        // Create the file anew, because one that a crash has left may have wider permissions. If that file
+        // can't be removed, `create_new` fails. `disk::create` below opens the new file again, and keeps its
+        // permissions.
         let _ = fs::remove_file(&unfinished);
         File::options().write(true).create_new(true).mode(mode).open(&unfinished)?;
     }
     let file = disk::create(&unfinished)?;
-    // On a full disk, half a file would hold on to the last free space.
+    // Remove a partly written file, because on a full disk it would use up the last free space.
     if let Err(error) = write_synced(&file, contents) {
         let _ = fs::remove_file(&unfinished);
         return Err(error);
@@ -158,8 +163,8 @@ fn rewrite(path: &Path, contents: &[u8], mode: Option<u32>) -> io::Result<()> {
     sync_parent(path)
 }
 
-/// Writes a new file, and syncs it after every 2 MiB. A journal's sync waits for everything that the disk is
-/// writing, so one large sync here would delay commits.
+/// Writes the contents to an empty file, and syncs it after every 2 MiB and at the end. A journal's sync
+/// waits for everything that the disk is writing, so one large sync here would delay the journals' commits.
 fn write_synced(file: &File, contents: &[u8]) -> io::Result<()> {
     const PART_BYTES: usize = 2 << 20;
     let mut written = 0;
@@ -188,6 +193,7 @@ pub fn rename(from: &Path, to: &Path) -> io::Result<()> {
 /// # Errors
 /// Returns the OS error.
 pub fn sync_parent(path: &Path) -> io::Result<()> {
+    // A bare file name has the empty path as its parent, which stands for the current directory.
     let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty());
     disk::sync_directory(directory.unwrap_or(Path::new(".")))
 }
@@ -199,11 +205,13 @@ pub(crate) fn read(path: &Path) -> Result<Option<Vec<u8>>, Error> {
         read => read.map_err(Error::io("read", path))?,
     };
     check(path, &bytes)?;
+    // Remove the checksum.
     bytes.drain(..4);
     Ok(Some(bytes))
 }
 
-/// Checks the bytes of a file that [`replace_checksummed`] has written.
+/// Checks the bytes of a file that [`replace_checksummed`] has written: the first four must be the checksum
+/// of the rest.
 pub(crate) fn check(path: &Path, bytes: &[u8]) -> Result<(), Error> {
     if bytes.len() < 4 || bytes[..4] != crc32c::crc32c(&bytes[4..]).to_le_bytes() {
         return Err(Error::Damaged { path: path.to_owned(), reason: "its checksum is wrong" });
@@ -211,8 +219,10 @@ pub(crate) fn check(path: &Path, bytes: &[u8]) -> Result<(), Error> {
     Ok(())
 }
 
-/// Checks a file like [`read`] and [`check_not_lost`], without holding it in memory. Returns the size of its
-/// contents after the checksum, or 0 if the file was never written.
+/// Verifies the checksum of a file that `replace_checksummed` has written, without holding the file in
+/// memory. Returns the size of the contents after the checksum.
+///
+/// A missing file gives 0 if it was never written, and `Error::Lost` if it was (see [`check_not_lost`]).
 pub(crate) fn verify(path: &Path) -> Result<u64, Error> {
     const READ_BYTES: usize = 256 << 10;
     let file = match File::open(path) {
@@ -246,8 +256,10 @@ pub fn witness(path: &Path) -> PathBuf {
     path.with_extension("written")
 }
 
-/// Records that a file has been durably written, so that [`check_not_lost`] notices its loss. If this fails,
-/// or a crash undoes it, the next call tries again.
+/// Records that a file has been durably written, by creating an empty file beside it, its witness.
+/// [`check_not_lost`] then notices if the file is lost.
+///
+/// Errors are ignored, and the witness isn't synced. If it is missing, the next call creates it again.
 pub fn add_witness(path: &Path) {
     let witness = witness(path);
     if !witness.exists() {
@@ -266,7 +278,8 @@ pub fn remove_witness(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Checks that a file still exists if it was written earlier, as its `witness` shows.
+/// Checks that a file still exists if it was written earlier. Its `witness`, an empty file beside it, shows
+/// that it was.
 ///
 /// # Errors
 /// Returns [`Error::Lost`] if it is missing.
@@ -290,6 +303,7 @@ pub fn seal(text: &[u8]) -> Vec<u8> {
         sealed.push(b'\n');
     }
     let checksum = crc32c::crc32c(&sealed);
+    // One character for each bit, the lowest first: a tab for 1, and a space for 0.
     sealed.extend((0..32).map(|bit| if checksum >> bit & 1 == 1 { b'\t' } else { b' ' }));
     sealed.push(b'\n');
     sealed
@@ -329,7 +343,8 @@ pub(crate) fn read_sequence(path: &Path) -> Result<Option<Sequence>, Error> {
     let checksum_bytes = 4;
     let mut bytes = [0; 8];
     match file.read_exact_at(&mut bytes, checksum_bytes) {
-        // The file is truncated. Return 0 for now: the error is reported later, when the whole file is read.
+        // The file is too short, and so is damaged. Return 0, and leave it to the code that reads the whole
+        // file to report the damage.
         Err(error) if error.kind() == ErrorKind::UnexpectedEof => Ok(Some(0)),
         read => read.map(|()| Some(Sequence::from_le_bytes(bytes))).map_err(Error::io("read", path)),
     }

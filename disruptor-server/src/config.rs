@@ -1,4 +1,8 @@
 //! The file that configures a server.
+//!
+//! The file may also use the keys of BadBatch, another server, from which users can migrate. Its table
+//! `allow` is the *allowlist*, which says what stages and inputs may use. It is stored in the `StageKinds`,
+//! against which pipelines are validated.
 
 mod badbatch;
 mod effective;
@@ -49,6 +53,7 @@ pub(crate) struct Config {
 #[must_use]
 pub fn config_schema() -> String {
     let mut schema = schemars::schema_for!(ConfigFile);
+    // Some keys have a new name. Add the new names, and mark the old ones as deprecated.
     renamed::add_to_schema(schema.ensure_object());
     serde_json::to_string_pretty(&schema).expect("it has only texts as keys") + "\n"
 }
@@ -59,7 +64,8 @@ impl Config {
         Self::read(Document::open(path)?, kinds)
     }
 
-    /// Reads a configuration, or the definition of a single pipeline.
+    /// Reads and validates a file that is either a server's configuration, as for `open`, or the definition
+    /// of a single pipeline. Fails if the file has no pipeline.
     pub(crate) fn open_any(path: &Path, kinds: &mut StageKinds) -> Result<Self, Error> {
         let document = Document::open(path)?;
         let keys: BTreeMap<String, IgnoredAny> = document.get()?;
@@ -82,8 +88,10 @@ impl Config {
         Ok(Self { pipelines: vec![definition], ..Self::default() })
     }
 
-    /// Validates a configuration, and applies its allowlist to `kinds`. The error lists all problems.
+    /// Validates a configuration, and applies its allowlist to `kinds`. The error lists all problems, each
+    /// with its line in the file.
     fn read(mut document: Document, kinds: &mut StageKinds) -> Result<Self, Error> {
+        // Check this first, because the translation replaces BadBatch's keys with this server's.
         let has_badbatch_defaults = badbatch::has_defaults(&document);
         for warning in translate_badbatch(&mut document)? {
             log(format_args!("warning: {warning}"));
@@ -93,7 +101,8 @@ impl Config {
         let pipelines = file.pipelines.into_iter().map(|it| it.with_defaults(&file.defaults)).collect();
         let mut config = Self { server, options, cluster_options, pipelines };
         if has_badbatch_defaults {
-            // BadBatch applies its defaults to all new pipelines, and not only to those in the file.
+            // BadBatch applies its defaults to all new pipelines, and not only to those in the file. So also
+            // store them in `options.defaults`, which is for the pipelines that clients create.
             let Defaults { size, producers, wait_strategy, .. } = file.defaults;
             config.options.defaults = build!(Defaults { size, producers, wait_strategy });
         }
@@ -101,7 +110,8 @@ impl Config {
         if problems.is_empty() { Ok(config) } else { Err(document.place_all(problems).into()) }
     }
 
-    /// Applies the allowlist to `kinds`, and returns all problems of the configuration.
+    /// Applies the allowlist to `kinds`, and returns all problems of the configuration. Each problem is
+    /// located by a JSON pointer into the file, such as `/server/memory`.
     fn permit_and_check(&self, allow: &Allowed, kinds: &mut StageKinds) -> Vec<Problem> {
         let mut problems = Vec::new();
         let mut add = |found: Vec<Problem>, place: &str| {
@@ -111,17 +121,20 @@ impl Config {
         add(crate::auth::check_scopes(&self.options.grants), "/server/tokens");
         add(crate::tickets::check_secret(self.options.ticket_secret.as_ref()), "/server/ticket_secret");
         if self.pipelines.is_empty() {
-            // No pipeline of the file would reveal invalid defaults, so check them on a made-up pipeline.
+            // Invalid defaults normally show up in the file's pipelines. This file has none, so check the
+            // defaults for clients' pipelines on a made-up one.
             let new = Definition::new("new").with_defaults(&self.options.defaults);
             add(crate::pipeline::own_problems(&new), "/defaults");
         }
+        // This must come before the pipelines are checked, because they are checked against the allowlist.
         add(kinds.permit(allow).err().unwrap_or_default(), "/allow");
         problems.extend(check_pipelines(&self.pipelines, kinds));
         problems
     }
 }
 
-/// Returns the problems of a configuration's pipelines, each alone and all together.
+/// Returns the problems of a configuration's pipelines: invalid definitions, duplicate names, and pipelines
+/// that would publish to each other in a cycle.
 fn check_pipelines(pipelines: &[Definition], kinds: &StageKinds) -> Vec<Problem> {
     let mut problems = Vec::new();
     let mut add =

@@ -1,4 +1,8 @@
 //! The snapshot that lets a replica start in the middle of the log, and how the leader serves it.
+//!
+//! The *log* is the stream in JetStream through which the leader replicates, and a *record* is one entry of
+//! it. This snapshot describes a whole replica, and not one consumer's state. A *download* is a response that
+//! the leader keeps in memory, and sends in parts that each fit into a NATS message.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -16,7 +20,8 @@ use crate::replication::consumers::{ConsumerProgress, Letters};
 /// How long the leader keeps an idle download.
 const DOWNLOAD_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The second value of a request for a snapshot. Leaders of earlier versions ignore that value.
+/// The second value of a request for a snapshot. It asks for only the first page of the dead letters, instead
+/// of all of them. Leaders of earlier versions ignore that value.
 const WANTS_PAGES: bool = true;
 
 /// The state of the log up to a record, without the events.
@@ -46,6 +51,7 @@ pub(super) struct TermSnapshot {
     /// The whole term follows the snapshot as a fourth value, in JSON.
     #[serde(with = "crate::replication::checkpoint::term::first_fields")]
     pub(super) term: Term,
+    /// Whether a majority has accepted the term.
     pub(super) is_established: bool,
     /// The checksum of the record.
     pub(super) checksum: Option<u32>,
@@ -64,7 +70,7 @@ struct Part<'a> {
 
 impl Snapshot {
     /// Takes a snapshot of the leader's stream, and encodes it. If `is_paged`, the snapshot has only the
-    /// first page of dead letters.
+    /// first page of dead letters, and `next_letter` says where the rest begins.
     pub(super) fn take(
         source: &Source,
         checkpoint: &NatsCheckpoint,
@@ -78,6 +84,8 @@ impl Snapshot {
         };
         // The page begins at letter 0, so its length is the number of the next letter.
         let next_letter = has_more.then_some(stored.len() as Sequence);
+        // `is_ranked` says that a majority has accepted the term, and that this replica has all the events
+        // that the term's leader had when it was elected.
         let term_snapshot = TermSnapshot {
             term: checkpoint.term.clone().expect("this node leads"),
             is_established: checkpoint.is_ranked(),
@@ -85,7 +93,8 @@ impl Snapshot {
             end: source.limit(),
             dead_letters: stored,
         };
-        // `TermSnapshot` encodes only the term's first fields, so the whole term follows as JSON.
+        // In its binary encoding, `TermSnapshot` leaves out the newer fields of `Term`. So the whole term
+        // follows as JSON.
         let whole_term = serde_json::to_string(&term_snapshot.term).expect("it is plain data");
         // Newer fields follow `snapshot` as separate values, so that earlier versions can still decode it.
         Ok(rpc::encode(&(snapshot, term_snapshot, next_letter, whole_term)))
@@ -93,8 +102,8 @@ impl Snapshot {
 
     /// Returns a snapshot of the leader's stream with only the fields that all versions can decode.
     fn read_original_fields(source: &Source, checkpoint: &NatsCheckpoint) -> Result<Self, Error> {
-        // Omit states that are ahead of the snapshot's last event. They reach the replica later, through the
-        // log.
+        // Omit the consumers' saved states that include events after the snapshot's last event. Those states
+        // reach the replica later, through the log.
         let states = source.all_states()?.into_iter().filter(|state| state.next <= checkpoint.next);
         Ok(Self {
             log: checkpoint.log,
@@ -122,17 +131,20 @@ impl Snapshot {
         let Ok((mut term_snapshot, rest)) = postcard::take_from_bytes::<TermSnapshot>(rest) else {
             return Some(snapshot);
         };
+        // If the leader hasn't sent these two values, both are `None`.
         let (next_letter, whole_term) =
             rpc::decode_both::<Option<Sequence>, String>(rest).unwrap_or_default();
         if let Some(json) = whole_term {
-            // So far, the term has only its first fields.
+            // The binary encoding lacks the newer fields of `Term`, so replace the term with the complete
+            // one.
             term_snapshot.term = serde_json::from_str(&json).ok()?;
         }
         Some(Self { term: Some(term_snapshot), next_letter, ..snapshot })
     }
 }
 
-/// Fetches all parts of the leader's response to `ask`.
+/// Fetches all parts of the leader's response to `ask`, and joins them. Returns `None` if a request gets no
+/// valid response.
 pub(super) async fn download(rpc: &Rpc, ask: &(impl Serialize + Sync)) -> Option<Vec<u8>> {
     let mut bytes = Vec::new();
     let mut response = rpc.ask(ask).await?;
@@ -180,6 +192,7 @@ impl Downloads {
         Some(message)
     }
 
+    /// Returns the total size of the downloads, which counts against the leader's memory budget.
     pub(super) fn bytes(&self) -> usize {
         self.0.values().map(|download| download.bytes.len()).sum()
     }

@@ -1,4 +1,9 @@
 //! The stored format of a group's state. `docs/reference/formats.md` describes it.
+//!
+//! The *frontier* is the first sequence that the group hasn't read from the stream. An event below it is
+//! *open* until it is finished, as by an acknowledgement. A group's state is a `Head`, followed by one
+//! *entry* for each open event: its sequence and its `State`. The *dispatcher* holds the open events in
+//! memory, and measures their deadlines on a clock of its own, in milliseconds.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Range;
@@ -19,8 +24,9 @@ const RETRY: u64 = 2;
 /// The leases of older runs are ignored, so their events are delivered again.
 const MAX_SEALED_RUNS: usize = 16;
 
-/// The time during which a group hands out leases on one [history](crate::history). A run ends when the group
-/// is rewound or removed, when the stream is closed, and when its leader changes.
+/// A period in which a group hands out leases, and each sequence names the same event (see
+/// [history](crate::history)). A run ends when the group is rewound or removed, when the stream is closed,
+/// and when its leader changes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Run {
     /// A random number, which is part of every lease. The run's events may have the same sequences as the
@@ -62,7 +68,7 @@ pub(super) struct Head {
 pub(super) fn seal(sealed: &mut Vec<SealedRun>, run: Run, end: Sequence) {
     let has_ended_before = sealed.iter().any(|known| known.id == run.id);
     if !has_ended_before {
-        // The oldest runs make room for this one.
+        // Keep at most `MAX_SEALED_RUNS`, by dropping the oldest. Their leases then no longer count.
         let surplus = (sealed.len() + 1).saturating_sub(MAX_SEALED_RUNS);
         sealed.drain(..surplus);
         sealed.push(SealedRun { id: run.id, end });
@@ -165,6 +171,7 @@ impl Encoder {
         put(&mut self.bytes, [gap, length, index]);
         // The fields of that state carry the data.
         let [lease, time_left] = values;
+        // The kind takes the place of `deliveries`, and the fields that are 0 are unused.
         let [phase, deliveries, failures] = [0, kind, 0];
         put(&mut self.bytes, [phase, lease, time_left, deliveries, failures]);
     }
@@ -191,7 +198,8 @@ fn put_head(bytes: &mut Vec<u8>, head: &Head, time: SystemTime) {
 /// Returns the stored fields of an event's state. Its deadline becomes the time that is left at `now`.
 fn state_fields(state: State, now: Millis) -> [u64; 5] {
     let (phase, lease, until) = match state.phase {
-        // After a restart, a failed event gets one more attempt.
+        // A `Failed` event still lacks its dead letter. It is stored as `Waiting`, so after a restart it gets
+        // one more attempt.
         Phase::Waiting | Phase::Failed => (0, 0, 0),
         Phase::Delayed { until } => (1, 0, until),
         Phase::Leased { lease, until, is_acked } => (2 + u64::from(is_acked), lease, until),
@@ -199,16 +207,17 @@ fn state_fields(state: State, now: Millis) -> [u64; 5] {
     [phase, lease, until.saturating_sub(now), state.deliveries.into(), state.failures.into()]
 }
 
-/// Decodes a saved state, or returns `None` if the bytes are malformed. Its deadlines count from `time`, at
-/// which the dispatcher's clock shows 0. Events from `end` on count as unread, because the stream's tail may
-/// have been cut since the state was saved.
+/// Decodes a saved state into its head and its open events, or returns `None` if the bytes are malformed.
+///
+/// The returned deadlines are in milliseconds after `time`. Events from `end` on count as unread: they are
+/// left out, and the frontier is lowered to `end`. The stream may have lost them since the state was saved.
 pub(super) fn decode(
     mut bytes: &[u8],
     end: Sequence,
     time: SystemTime,
 ) -> Option<(Head, Vec<(Sequence, State)>)> {
     let (mut head, saved_at) = take_head(&mut bytes)?;
-    // If the system clock has been set back, a lease lasts no longer than the time that it had left.
+    // If the system clock has been set back, `elapsed` is 0, so that a lease never gains time.
     let elapsed = unix_millis(time).saturating_sub(saved_at);
     let mut decoder = Decoder { rest: bytes, elapsed, frontier: head.frontier, ..Decoder::default() };
     let mut open = Vec::new();
@@ -255,6 +264,8 @@ impl Decoder<'_> {
     /// Reads the next range of events, or the next extension.
     fn take_part(&mut self) -> Option<Part> {
         let [gap, length, index] = take(&mut self.rest)?;
+        // The first index that isn't in use yet means that a new state follows. A lower one names an earlier
+        // state.
         let has_new_state = index == self.states.len() as u64;
         if has_new_state {
             // An empty range with a new state stands for an extension.
@@ -271,15 +282,19 @@ impl Decoder<'_> {
 
     /// Reads the data of an extension, which is stored in the fields of a state.
     fn take_extension(&mut self) -> Option<Part> {
+        // `Encoder::put_extension` writes the two values in place of the lease and the time left, and the
+        // kind in place of the deliveries.
         let [_unused_phase, value, second_value, kind, _unused_failures] = take(&mut self.rest)?;
         // Extensions are numbered along with the states, so a placeholder keeps the later indexes right.
         self.states.push(State::default());
         match kind {
             SEALED_RUN => Some(Part::SealedRun(SealedRun { id: value, end: second_value.try_into().ok()? })),
             RETRY => {
+                // The value is the number of a dead letter. The events of the next new state are its retry.
                 self.next_retry_of = Some(value.try_into().ok()?);
                 Some(Part::OtherExtension)
             }
+            // Skip a kind that only a later version knows.
             _ => Some(Part::OtherExtension),
         }
     }
@@ -298,6 +313,8 @@ impl Decoder<'_> {
 
 /// Reads what `put_head` wrote. Returns the head, and the time of the save in milliseconds since 1970.
 fn take_head(rest: &mut &[u8]) -> Option<(Head, u64)> {
+    // The pattern compares the first number with the constant `FORMAT`. `length` is that of the option
+    // `after`, whose text follows.
     let [FORMAT, saved_at, ack_wait, attempts, max_pending, length] = take(rest)? else { return None };
     let after = str::from_utf8(rest.split_off(..usize::try_from(length).ok()?)?).ok()?;
     let options = GroupOptions {
@@ -331,17 +348,19 @@ fn take_state(rest: &mut &[u8], elapsed: Millis, retry_of: Option<u32>) -> Optio
     })
 }
 
-/// Identifies an encoded state.
+/// Returns the hash of an encoded state, by which saved changes name the state that they apply to.
 pub(super) fn hash(state: &[u8]) -> u64 {
     XxHash64::oneshot(0, state)
 }
 
-/// Encodes the changes since the state with this hash. `changed` lists the events whose entries in that state
-/// are outdated. `state` is an encoded state with only the new entries.
+/// Encodes the changes since an earlier state, which has this `hash`. `changed` lists the events whose
+/// entries in the earlier state are outdated. `state` is an encoded state with the current head, and with
+/// only the new entries.
 pub(super) fn encode_changes(hash: u64, changed: &BTreeSet<Sequence>, state: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(16 + changed.len() + state.len());
     let mut last = 0;
     put(&mut bytes, [hash, changed.len() as u64]);
+    // Each sequence is stored as its distance from the previous one.
     for &sequence in changed {
         put(&mut bytes, [sequence.abs_diff(last)]);
         last = sequence;
@@ -354,14 +373,15 @@ pub(super) fn encode_changes(hash: u64, changed: &BTreeSet<Sequence>, state: &[u
 /// is malformed.
 pub(super) fn merge(state: &[u8], changes: &[u8]) -> Option<Vec<u8>> {
     let (outdated, new_state) = decode_changes(hash(state), changes)?;
-    // With the time of the save instead of the current time, the same changes always give the same bytes.
+    // Use the time at which the changes were saved, and not the current time, so that the same changes always
+    // give the same bytes.
     let time = time_of_save(new_state)?;
     let (head, new_entries) = decode(new_state, Sequence::MAX, time)?;
     // Old entries from the new frontier on are dropped, because those events count as unread.
     let (_, old_entries) = decode(state, head.frontier, time)?;
     let unchanged = old_entries.into_iter().filter(|(sequence, _)| outdated.binary_search(sequence).is_err());
     let open: BTreeMap<_, _> = unchanged.chain(new_entries).collect();
-    // `decode` has counted the deadlines from 0.
+    // The decoded deadlines are relative to `time`, so the dispatcher's clock shows 0 at that time.
     let now = 0;
     Some(encode(&head, open.into_iter(), now, time))
 }
@@ -390,8 +410,11 @@ fn time_of_save(mut state: &[u8]) -> Option<SystemTime> {
     UNIX_EPOCH.checked_add(Duration::from_millis(saved_at))
 }
 
-/// Returns the encoded state with its run ended, and without the events from `end` on. `next` is the sequence
-/// with which the state was saved. Returns `None` if the state needs no change, or can't be decoded.
+/// Returns the encoded state for a stream whose events end at `end`. The state's run is sealed, so that its
+/// leases count only for events below `end`, and the open events from `end` on are dropped.
+///
+/// `next` is the sequence with which the state was saved. If it is above `end`, the stream has lost events.
+/// Returns `None` if the state needs no change, or can't be decoded.
 pub(super) fn sealed(bytes: &[u8], next: Sequence, end: Sequence) -> Option<Vec<u8>> {
     let time = SystemTime::now();
     let (mut head, open) = decode(bytes, next.min(end), time)?;
@@ -399,7 +422,7 @@ pub(super) fn sealed(bytes: &[u8], next: Sequence, end: Sequence) -> Option<Vec<
     seal(&mut head.sealed, head.run, end);
     let loses_events = end < next;
     let needs_change = loses_events || head.sealed != sealed_before;
-    // `decode` has counted the deadlines from 0.
+    // The decoded deadlines are relative to `time`, so the dispatcher's clock shows 0 at that time.
     let now = 0;
     needs_change.then(|| encode(&head, open.into_iter(), now, time))
 }
@@ -410,10 +433,11 @@ pub(super) fn sealed(bytes: &[u8], next: Sequence, end: Sequence) -> Option<Vec<
 pub(crate) fn restored(bytes: &[u8], end: Sequence) -> Option<Vec<u8>> {
     let time = SystemTime::now();
     let (head, open) = decode(bytes, end, time)?;
-    // `decode` has counted the deadlines from 0.
+    // The decoded deadlines are relative to `time`, so the dispatcher's clock shows 0 at that time.
     let now = 0;
     let end_lease = |(sequence, state): (Sequence, State)| match state.phase {
-        // An acknowledged event must not be delivered again. Its lease expires now, which finishes it.
+        // An earlier worker has acknowledged this event, so it must not be delivered again. Let its lease
+        // expire now: the dispatcher finishes an acknowledged event when its lease expires.
         Phase::Leased { lease, is_acked: true, .. } => {
             (sequence, State { phase: Phase::Leased { lease, until: now, is_acked: true }, ..state })
         }

@@ -5,8 +5,12 @@
 //! belongs to one segment, and is removed after that segment. Runs that are missing, damaged or stale are
 //! rebuilt.
 //!
-//! A database such as `redb` would add to the binary, keep a file open for each pipeline, sync a second log,
-//! and delete entries one by one for retention.
+//! A run has two kinds of *records*. An *entry* locates one event that has a key. A *block* stands for
+//! consecutive events, and is for lookups by time. A *frame* is a batch of events in a segment, with one
+//! checksum. A `Tail` gives read access to the journal.
+//!
+//! The index has its own files because a database such as `redb` would add to the binary, keep a file open
+//! for each pipeline, sync a second log, and delete entries one by one for retention.
 //!
 //! | module | purpose |
 //! |---|---|
@@ -55,6 +59,8 @@ pub(crate) fn hash(key: &[u8]) -> u64 {
     XxHash64::oneshot(0, key)
 }
 
+/// Returns the checksum that an entry stores, with which a lookup verifies the bytes that it reads from a
+/// segment.
 #[inline]
 fn checksum(event: &[u8]) -> u32 {
     XxHash64::oneshot(0, event) as u32
@@ -108,7 +114,8 @@ fn matches_journal(run: &Run, tail: &Tail, first: Sequence) -> Result<bool, Erro
     if !is_within_journal {
         return Ok(false);
     }
-    // A journal only grows at its end, so the run's last frame stands for all its events.
+    // A journal only grows at its end. So if the run's last frame is unchanged, the run's earlier events are
+    // too.
     Ok(frame_checksum(tail, run)? == Some(run.frame_checksum))
 }
 
@@ -156,6 +163,8 @@ impl Index {
     /// ignored.
     pub(crate) fn load(directory: PathBuf, tail: &Tail, memory: &Account) -> Result<Self, Error> {
         let first = tail.first_sequence()?;
+        // All runs begin in `later`, the newest first. `adopt_later_runs` then moves them to `runs`, from the
+        // oldest on, until it meets a gap.
         let mut later = remove_overlaps(&directory, read_runs(&directory, tail, first)?);
         later.reverse();
         let buffer = Run { first, end: first, ..Run::default() };
@@ -174,7 +183,7 @@ impl Index {
         Ok(index)
     }
 
-    /// Returns the oldest retained sequence.
+    /// Returns the oldest sequence that was retained when the index was loaded.
     pub(crate) fn first(&self) -> Sequence {
         self.first
     }
@@ -186,7 +195,7 @@ impl Index {
 
     /// Whether retention has removed events since the index was loaded.
     pub(crate) fn is_outdated(&self, tail: &Tail) -> Result<bool, Error> {
-        // An empty index knows no segment whose removal it could check.
+        // An empty index has no segment whose removal would show this, so compare the oldest sequences.
         if self.end() == self.first {
             return Ok(tail.first_sequence()? != self.first);
         }
@@ -201,22 +210,27 @@ impl Index {
     /// # Errors
     /// The outer error comes from the journal. The inner error means that the index can't be written.
     pub(crate) fn extend(&mut self, tail: &Tail, limit: Sequence) -> Result<io::Result<()>, Error> {
-        // `later` has intact runs after a gap, the oldest last. Only that gap needs indexing.
+        // `later` has intact runs that follow a gap in the index. Its last element is the oldest of them, and
+        // indexing stops where that run begins.
         let gap_end = self.later.last().map_or(Sequence::MAX, |run| run.first);
+        // Read on from the end of the index. The frame of the last indexed event is only a hint that speeds
+        // up the search.
         let mut events = tail.follow_near(self.end(), self.buffer.segment, self.buffer.last_frame)?;
         if let Err(write_error) = self.fill_buffer(tail, &mut events, limit.min(gap_end))? {
             return Ok(Err(write_error));
         }
         self.reserve_buffer_memory();
         let has_filled_gap = self.end() == gap_end;
+        // Once the gap is filled, `flush` also puts the runs after the gap back into use.
         if self.is_full() || has_filled_gap {
             return Ok(self.flush(tail));
         }
         Ok(Ok(()))
     }
 
-    /// Adds the `events` below `limit` to the buffer, until it is full, `STEP_BYTES` are read, or a segment
-    /// begins. The outer error comes from the journal, and the inner one from writing the index.
+    /// Adds the `events` below `limit` to the buffer. Stops early once the buffer is full, `STEP_BYTES` are
+    /// read, or the first event of a new segment is added. The outer error comes from the journal, and the
+    /// inner one from writing the index.
     fn fill_buffer(
         &mut self,
         tail: &Tail,
@@ -270,19 +284,24 @@ impl Index {
         self.buffer.last_frame = location.frame;
     }
 
-    /// Adds an entry for lookups by key, if the event has a key. The event is at `offset` in its segment.
+    /// Adds an entry for lookups by key, if the event has a key. `number` is the event's place in the
+    /// buffer's run, and `offset` is its place in its segment.
     #[inline]
     fn index_key(&mut self, event: &[u8], number: u32, offset: u32) {
         let Some(key) = Event::key_of(event) else { return };
+        // An entry has room for only half of the hash. Collisions are harmless, because lookups compare the
+        // key in the event.
         let hash = hash(key) as u32;
         let length = event.len() as u32;
         self.entries.push(Entry { hash, number, offset, length, checksum: checksum(event) });
     }
 
-    /// Adds the event to the last block, for lookups by time. It begins a new block if the event's frame lies
-    /// `BLOCK_BYTES` or more after the start of the last one.
+    /// Adds the event to the last block, for lookups by time. If the event's frame begins `BLOCK_BYTES` or
+    /// more after that block's first frame, the event begins a new block instead.
     #[inline]
     fn index_time(&mut self, event: &[u8], number: u32, frame_offset: u32) {
+        // A block stores the latest time of the run so far, and not only of its own events. The blocks are
+        // then sorted by time even if the events aren't.
         let max_time = self.buffer.max_time.max(Event::time_of(event).unwrap_or(0));
         self.buffer.max_time = max_time;
         match self.blocks.last_mut() {
@@ -300,7 +319,8 @@ impl Index {
         }
     }
 
-    /// Writes the buffer as a run, and merges the newest runs if there are enough of them.
+    /// Writes the buffer as a run, and takes over the runs from `later` that follow it without a gap. Then
+    /// merges the newest runs if there are enough of them.
     fn flush(&mut self, tail: &Tail) -> io::Result<()> {
         // Every event is in a block, so a buffer without blocks is empty.
         if !self.blocks.is_empty() {
@@ -315,6 +335,8 @@ impl Index {
 
     /// Sorts the buffer's entries, writes them and its blocks to a file, and returns the run in that file.
     fn write_buffer(&mut self, tail: &Tail) -> io::Result<Run> {
+        // The run stores the checksum of its last frame, so that a later load can tell whether it still
+        // matches the journal.
         let checksum = frame_checksum(tail, &self.buffer).map_err(io::Error::other)?;
         let run = Run {
             frame_checksum: checksum.ok_or(ErrorKind::NotFound)?,
@@ -337,6 +359,8 @@ impl Index {
 
     /// Appends a run, and begins an empty buffer after it.
     fn push(&mut self, run: Run) {
+        // The buffer keeps the run's `segment` and `last_frame`. They tell `extend` where to read on, and
+        // `fill_buffer` when a new segment begins.
         self.buffer = Run { first: run.end, max_time: 0, ..run };
         self.runs.push(run);
     }
@@ -348,8 +372,9 @@ impl Index {
         }
     }
 
-    /// Merges the newest runs if at least `MERGE_FACTOR` of them in a row are mergeable. The merged run is
-    /// larger, so it may cause another merge.
+    /// Merges the newest runs if at least `MERGE_FACTOR` of them in a row belong to one segment, and none of
+    /// these is in a larger size class than the newest. The merged run is larger, so it may cause another
+    /// merge.
     fn merge_similar_runs(&mut self) -> io::Result<()> {
         while let Some(last) = self.runs.last() {
             let is_mergeable =

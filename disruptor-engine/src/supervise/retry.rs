@@ -69,6 +69,7 @@ impl Failure {
         matches!(self.cause(), Self::Event(_) | Self::Attempt(_))
     }
 
+    /// Whether no retry can help, so that the event becomes a dead letter at once.
     pub(super) fn is_permanent(&self) -> bool {
         matches!(self.cause(), Self::Event(_))
     }
@@ -117,6 +118,7 @@ impl Retry {
         if !failure.blames_event() {
             return false;
         }
+        // Only the event that failed last has a count, so a failure at another event starts again from 0.
         let before = if self.failing == event { self.failures } else { 0 };
         self.failing = event;
         self.failures = before.saturating_add(1);
@@ -128,6 +130,8 @@ impl Retry {
         self.backoff.next_delay().clamp(failure.min_delay(), MAX_DELAY)
     }
 
+    /// Resets the backoff to its shortest delay. The count of failures needs no reset, because `gives_up`
+    /// starts it again when another event fails.
     #[inline]
     pub(crate) fn reset(&mut self) {
         self.backoff.reset();

@@ -2,8 +2,8 @@
 //!
 //! A pipeline that is deleted and recreated restarts at sequence 0. A reader therefore identifies its last
 //! event by both sequence and time. These two values are the same on every replica, and survive changes to
-//! the definition. The server also adds the pipeline's [`Instance`], because a routed event has the same time
-//! in every pipeline.
+//! the definition. They aren't always enough, because a routed event has the same time in every pipeline. So
+//! the server also adds the pipeline's [`Instance`], a random number that it gets when it is created.
 
 use std::fmt;
 use std::str::FromStr;
@@ -67,8 +67,9 @@ impl LastEvent {
         Self { sequence, time: hosted.time_of(sequence), instance: hosted.instance }
     }
 
-    /// Returns the whole id as an `ETag` header. Unlike the tag from `entity_tag`, it includes the time and
-    /// the instance if they are known, so it doesn't match another event with the same sequence.
+    /// Returns the whole id as an `ETag` header. The tag includes the time and the instance if they are
+    /// known, so it doesn't match another event with the same sequence. (`entity_tag` makes a tag of only the
+    /// sequence.)
     pub(super) fn to_tag(self) -> (HeaderName, HeaderValue) {
         (ETAG, HeaderValue::try_from(format!("\"{self}\"")).expect("it is ASCII"))
     }
@@ -77,6 +78,7 @@ impl LastEvent {
     pub(super) fn is_foreign_to(self, hosted: &Hosted) -> bool {
         // An id without a time is only a sequence, and names no particular event.
         let Some(time) = self.time else { return false };
+        // The pipeline has no committed event at that sequence.
         if self.sequence >= hosted.pipeline.stream().committed() {
             return true;
         }
@@ -84,7 +86,8 @@ impl LastEvent {
         if self.instance.is_some_and(|instance| hosted.lacks(instance, self.sequence)) {
             return true;
         }
-        // If the event at that sequence has another time, it is another event.
+        // If the event at that sequence has another time, it is another event. If retention has removed that
+        // event, its time is unknown, and nothing is proved.
         hosted.time_of(self.sequence).is_some_and(|stored_time| stored_time != time)
     }
 

@@ -1,5 +1,8 @@
 //! Monitoring. Every view of the server's health is derived from the same samples and the same alerts.
 //!
+//! A *source* is something that is monitored: a served pipeline, or an *embedded* source, which belongs to
+//! the program that embeds the server. A *sample* is the state of one source at one moment.
+//!
 //! | module | purpose |
 //! |---|---|
 //! | `source` | the trait for what is observed, and served pipelines as sources |
@@ -114,15 +117,17 @@ impl Observer {
         lock(&self.embedded).clone()
     }
 
-    /// Adds a monitor, replacing any monitor with the same name.
+    /// Adds the monitor of a declared pipeline, replacing any monitor with the same name. Fails, and changes
+    /// nothing, if the name is invalid or belongs to an engine of agents.
     pub(crate) fn replace_monitor(&self, name: String, monitor: Monitor) -> Result<(), ConfigError> {
         let mut embedded = lock(&self.embedded);
         let mut changed = embedded.clone();
         changed.remove_monitor(&name);
         changed.add_monitor(name, monitor);
         changed.check()?;
-        // The old monitor may be the last owner of its ring. Dropping the ring drops its events, which runs
-        // the embedding program's destructors.
+        // Release the lock before dropping the old monitor, so that no code of the embedding program runs
+        // under the lock. The monitor may be the last owner of its ring, and dropping the ring runs the
+        // destructors of its events.
         let old = std::mem::replace(&mut *embedded, changed);
         drop(embedded);
         drop(old);
@@ -138,6 +143,8 @@ impl Observer {
         sources
     }
 
+    /// Returns the embedded sources with their names. A name gets a suffix if a served pipeline has it too,
+    /// even one that couldn't be opened.
     fn embedded_sources(&self) -> Vec<(String, Arc<dyn Source>)> {
         let is_served =
             |name: &str| self.pipelines.get(name).is_some() || self.pipelines.failure(name).is_some();
@@ -150,8 +157,8 @@ impl Observer {
         Some(source.sample(name).status)
     }
 
-    /// Returns a sample of each source, and of each pipeline that can't be opened, if its name passes
-    /// `is_wanted`. A pipeline that has one of the `outages` is shown as unavailable.
+    /// Returns a sample of each source whose name passes `is_wanted`. Pipelines that can't be opened get a
+    /// sample too. A pipeline that has one of the `outages` is shown as unavailable.
     fn samples(&self, outages: &Outages, is_wanted: impl Fn(&str) -> bool) -> Vec<Sample> {
         let sources = self.sources().into_iter().filter(|(name, _)| is_wanted(name));
         let mut samples: Vec<_> = sources.map(|(name, source)| source.sample(&name)).collect();
@@ -170,8 +177,8 @@ impl Observer {
     /// Samples all sources, applies the alert rules, and returns the server's overview. This reads from the
     /// disk.
     ///
-    /// The alerts under the default limits are kept for probes and scrapes. `overrides` affects only the
-    /// result.
+    /// This also stores the alerts in `last_alerts`, for health probes and metric scrapes. The stored alerts
+    /// use the default limits: `overrides` changes the limits only for the returned overview.
     pub(crate) fn evaluate(&self, overrides: &AlertOverrides) -> Overview {
         // Lock before sampling, so that concurrent evaluations give the rules their readings in order.
         let mut rules = lock(&self.alerts);
@@ -193,6 +200,8 @@ impl Observer {
         let limits = lock(&self.limits).clone();
         let letters = self.observe_letters();
         let cluster = self.cluster.as_deref().map(observe_cluster).unwrap_or_default();
+        // This updates `self.scrubs` with the damage that streams and replicas have found, so it must come
+        // before `scrubs.records()` below.
         self.collect_damage();
         Observed {
             samples,
@@ -210,7 +219,8 @@ impl Observer {
         }
     }
 
-    /// Returns each pipeline's open dead letters, or why they can't be read.
+    /// Returns a summary of each pipeline's open dead letters, which are those that nobody has settled yet,
+    /// or why they can't be read.
     fn observe_letters(&self) -> ObservedLetters {
         let mut observed = ObservedLetters::default();
         for hosted in self.pipelines.list() {
@@ -221,7 +231,8 @@ impl Observer {
                 }
                 Ok(None) => {}
                 Err(error) => {
-                    // Reading may also fail because the pipeline has just been closed, which is no problem.
+                    // Reading also fails if the pipeline has just been closed. So report the error only if
+                    // this same pipeline is still open.
                     let is_open = self.pipelines.get(&name).is_some_and(|it| Arc::ptr_eq(&it, &hosted));
                     if is_open {
                         observed.unreadable.insert(name, error.to_string());
@@ -234,7 +245,8 @@ impl Observer {
 
     /// Combines an observation and its alerts with the last measurement of the disk.
     fn overview(&self, mut observed: Observed, alerts: Vec<Alert>) -> Overview {
-        // Omit replicas that are closed only for a handover, because they have no status to show.
+        // A closed pipeline without an outage is a replica that is closed only for a handover. Omit it,
+        // because it has no status to show.
         observed.samples.retain(|it| !it.is_closed || it.status.state == PipelineState::Unavailable);
         let mut pipelines: Vec<_> = observed.samples.into_iter().map(|sample| sample.status).collect();
         for pipeline in &mut pipelines {
@@ -258,8 +270,9 @@ impl Observer {
     }
 }
 
-/// Returns the status of a pipeline that isn't open. Its state is `Running` until an outage replaces that.
-/// Without an outage, the pipeline is just a replica that is closed for a handover.
+/// Returns a placeholder status for a pipeline that isn't open. Its state is `Running`, which
+/// `Outages::apply` changes to `Unavailable` if the pipeline has an outage. A closed pipeline without an
+/// outage is just a replica that is closed for a handover.
 pub(crate) fn closed_status(name: String) -> PipelineStatus {
     build!(PipelineStatus { name, state: PipelineState::Running })
 }
@@ -280,6 +293,7 @@ fn observe_cluster(cluster: &Cluster) -> ObservedCluster {
             observed.warnings.push((Some(name.clone()), text));
         }
         if status.role != Role::Leader {
+            // A service is two pipelines, `NAME` and `NAME-outputs`, and is a standby for both.
             if cluster.has_service(&name) {
                 observed.standbys.insert(outputs_name(&name));
             }

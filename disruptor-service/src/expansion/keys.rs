@@ -9,8 +9,8 @@ use crate::base::slot::Header;
 
 /// The key of a shard in a service.
 ///
-/// Only this crate implements the trait. Two workers could write to the same event if they disagreed on a
-/// key.
+/// Only this crate implements the trait, because all workers must compute the same number for a key.
+/// Otherwise two of them could write to the same event.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` can't be the key of a shard in a service",
     label = "not a key",
@@ -79,20 +79,22 @@ bytes! {
 /// Returns the worker of a key. The multiplication spreads consecutive keys evenly (Fibonacci hashing).
 #[inline(always)]
 pub fn worker_of<K: ShardKey>(key: &K, workers: usize) -> usize {
+    // The factor is 2^64 divided by the golden ratio.
     let mixed = key.number().wrapping_mul(0x9E37_79B9_7F4A_7C15);
     // Scale the upper 32 bits to `0..workers`, which needs no division.
     (((mixed >> 32) * workers as u64) >> 32) as usize
 }
 
-/// Returns the worker of a call in a shard without a key.
+/// Returns the worker of a call in a shard without a key. The workers take turns, by the call's sequence.
 #[inline(always)]
 #[must_use]
 pub fn in_turn(header: &Header, workers: usize) -> usize {
     header.sequence as usize % workers
 }
 
-/// Lets rustc infer the parameter of a key function. Every worker reads every event, so events must be
-/// `Sync`.
+/// Returns a shard's key function unchanged. The macro passes the user's closure through this function, so
+/// that rustc infers the type of its parameter, and checks that the event is `Sync`. The event must be `Sync`
+/// because every worker reads every event to compute its key.
 pub fn key_function<E: Sync, K: ShardKey, F: Fn(&E) -> K + Send>(function: F) -> F {
     function
 }

@@ -1,4 +1,8 @@
 //! Starts a service's pipeline on a ring in shared memory.
+//!
+//! The *main process* has the log, and creates the ring. A *stage process* only runs stages, and attaches to
+//! the ring. A `Link` is the main process's connection to one stage process. `Ports` is the data that the
+//! stages of a run share with the service's own threads, and includes the run's failure.
 
 use std::marker::PhantomData;
 use std::mem::offset_of;
@@ -50,7 +54,8 @@ pub trait NotShareable: Sized {
         false
     }
 
-    /// Never called, because such a service refuses to start with a stage that is `Elsewhere`.
+    /// Never called: if a service's event isn't `Shareable`, the service refuses to start with a stage that
+    /// is `Elsewhere` (in another process).
     fn disruptor_share<D: Declaration, P>(self, _: &mut Wiring<D>, _: P) -> Result<Launched<D>, Failure> {
         unreachable!("the event isn't `Shareable`")
     }
@@ -79,8 +84,11 @@ impl<E: Shareable> Starter<E> {
         Producer<(MemoryOf<E, N, COUNT>, S::Gates, W, S::First)>: Send + 'static,
     {
         match wiring.role.take() {
+            // No other process takes part, so an ordinary ring is enough.
             None => Launched::new(pipeline.spawn()),
             Some(Role::Main { ring, links, is_stopping }) => {
+                // Replace an earlier ring of this name even if stage processes still use it. They keep that
+                // ring until they are told to detach.
                 let options = options(&ring, wiring, pipeline.topology()).replace();
                 let launched = Launched::new(Ok(pipeline.create(options).map_err(Failure::storage)?))?;
                 connect(launched, wiring, &ring, links, &is_stopping)
@@ -96,7 +104,8 @@ impl<E: Shareable> Starter<E> {
     }
 }
 
-/// Selects the stages of this process, and makes the run end if any process dies.
+/// Returns options for the ring that select the stages of this process, and make the run end if any process
+/// dies.
 fn options<D: Declaration>(ring: &str, wiring: &Wiring<D>, topology: &Topology) -> Options {
     // The user's stages have the lowest indices. The service's internal stages follow, and always run in the
     // main process.
@@ -116,10 +125,12 @@ fn options<D: Declaration>(ring: &str, wiring: &Wiring<D>, topology: &Topology) 
     options
 }
 
-/// Describes why a stage process can't attach. If the failure's kind is `Version`, the process doesn't retry.
+/// Converts the error of a stage process that can't attach to the ring.
 fn not_attached(error: disruptor_ipc::Error) -> Failure {
     use disruptor_ipc::Error::{Differs, Ended, NoRing, NotARing, OtherUser, Owned};
     let kind = match error {
+        // The ring belongs to another build or another user. The kind `Version` makes the stage process give
+        // up. After any other kind, it only reports the failure to the main process.
         Differs { .. } | NotARing { .. } | OtherUser { .. } => FailureKind::Version,
         Ended { .. } | Owned { .. } => FailureKind::Process,
         NoRing { .. } => {
@@ -130,8 +141,8 @@ fn not_attached(error: disruptor_ipc::Error) -> Failure {
     Failure::new(kind, error)
 }
 
-/// Starts the stage processes on the new ring, and waits until they are ready. Returns the ring with a `join`
-/// that also ends the links to these processes. After a failure, the ring is halted.
+/// Tells the stage processes to attach to the new ring, and waits until they are ready. Returns the ring with
+/// a `join` that also closes the links to these processes. After a failure, the ring is halted.
 fn connect<D: Declaration>(
     Launched { feed, monitor, join: join_ring, .. }: Launched<D>,
     wiring: &Wiring<D>,
@@ -140,8 +151,10 @@ fn connect<D: Declaration>(
     is_stopping: &dyn Fn() -> bool,
 ) -> Result<Launched<D>, Failure> {
     let ports = Arc::clone(&wiring.ports);
+    // Through `peers`, the service's threads exchange data with the stage processes.
     ports.peers.get_or_init(|| Arc::new(Links(links.clone())));
     let threads = start_all(&links, ring, wiring);
+    // This also returns any failure of `start_all`, which has recorded it in `ports`.
     let ready = wait_until_ready(&links, &ports, is_stopping);
     let join: Box<dyn FnOnce(Duration)> = Box::new(move |timeout| {
         announce_stop(&ports, &links);
@@ -157,7 +170,8 @@ fn connect<D: Declaration>(
     Ok(Launched { feed, monitor, join, host: None, replicate: None })
 }
 
-/// Starts each stage process, and a thread for its link. Returns the threads. A failure is left in the ports.
+/// Tells each stage process to start its stages, and spawns a thread for its link. Returns the threads. A
+/// failure is recorded in `wiring.ports`, where `wait_until_ready` finds it.
 fn start_all<D: Declaration>(links: &[Arc<Link>], ring: &str, wiring: &Wiring<D>) -> Vec<JoinHandle<()>> {
     let mut threads = Vec::new();
     for link in links {
@@ -183,12 +197,14 @@ fn spawn_link_thread<D: Declaration>(
 /// waiting, or the ring can't drain.
 fn announce_stop(ports: &Ports, links: &[Arc<Link>]) {
     ports.is_stopping.set(true);
+    // The status includes the flag that was just set. A link that fails to send it is ignored.
     for link in links {
         drop(link.send(&Down::Status(status(ports)), &[]));
     }
 }
 
-/// Takes the last messages of the stage processes, closes their links, and waits for the links' threads.
+/// Adds the last data that the stage processes have sent to `ports`, closes their links, and waits for the
+/// links' threads.
 fn close_links(ports: &Ports, links: &[Arc<Link>], threads: Vec<JoinHandle<()>>) {
     ports.receive();
     for link in links {
@@ -200,6 +216,8 @@ fn close_links(ports: &Ports, links: &[Arc<Link>], threads: Vec<JoinHandle<()>>)
     }
 }
 
+/// Waits until every stage process has reported that it is ready. Fails if the run fails first, or if the
+/// service is told to stop.
 fn wait_until_ready(
     links: &[Arc<Link>],
     ports: &Ports,
@@ -215,11 +233,12 @@ fn wait_until_ready(
         if links.iter().all(|link| link.is_ready.get()) {
             return Ok(());
         }
+        // A failure or a ready process ends this wait early. The timeout is for checking `is_stopping`.
         ports.signals.supervisor.wait(STOP_POLL_INTERVAL);
     }
 }
 
-/// Sends a stage process its parts of the snapshot, and tells it to attach to the ring.
+/// Sends a stage process the saved states of its stages, and tells it to attach to the ring.
 fn start<D: Declaration>(link: &Link, ring: &str, wiring: &Wiring<D>) -> Result<(), Failure> {
     for saved in wiring.states.iter().filter(|saved| runs_stage(link, &saved.stage, wiring)) {
         link.send(&Down::Saved { stage: saved.stage.clone() }, &saved.bytes)

@@ -1,5 +1,8 @@
 //! Runs queries on a worker's state between two of its batches. Queries take no slots of the ring, so they
 //! continue while an effect holds the ring up.
+//!
+//! A worker *parks* its state by leaving it in its `Desk` after a batch, and takes it back for the next
+//! batch.
 
 use std::any::Any;
 use std::sync::Mutex;
@@ -58,12 +61,13 @@ impl Desk {
         }
     }
 
-    /// Fails the queued queries, and drops the state unless a query is still reading it.
+    /// Fails the queued queries, and drops the parked state. If a query is still reading the state, the state
+    /// stays in the desk.
     pub(crate) fn close(&self) {
         let queries = std::mem::take(&mut *lock(&self.queries));
-        // A running query holds this lock, so don't wait for it.
+        // A running query holds the lock of `parked`. With `try_lock`, closing doesn't wait for that query.
         let state = self.parked.try_lock().ok().and_then(|mut parked| parked.take());
-        // Both locks are released by now. Dropping a query fails it.
+        // Both locks are released by now. A query that is dropped without having run fails for its caller.
         drop(queries);
         drop(state);
     }

@@ -12,7 +12,8 @@ use crate::run::couriers::receive;
 use crate::run::shared::Shared;
 use crate::service::Service;
 
-/// The limit of a server's services, which keeps the envelope of a message small.
+/// The longest name of a service. It is as long as a server allows for a pipeline's name, and keeps the
+/// envelope of a message small.
 const MAX_NAME_BYTES: usize = 100;
 
 impl<D: Declaration> Endpoint for Shared<D> {
@@ -47,6 +48,8 @@ impl Channels {
 
     /// Adds a service. Its receivers know it by this name, so the name must stay the same.
     pub fn service<D: Declaration>(mut self, name: impl Into<String>, service: &Service<D>) -> Self {
+        // The reference is weak because `connect` gives every service the list of members, which would
+        // otherwise form a reference cycle.
         let endpoint = Arc::<Shared<D>>::downgrade(service.shared());
         self.members.push(Member {
             name: name.into(),
@@ -72,6 +75,7 @@ impl Channels {
         self.check().map_err(|reason| Error::Rejected { reason })?;
         let members: Arc<[Member]> = self.members.into();
         for member in members.iter() {
+            // Skip a service that was dropped after it was added.
             if let Some(endpoint) = member.endpoint.upgrade() {
                 let sender = Caller::service(&member.name);
                 endpoint.set_route(Route {
@@ -84,7 +88,8 @@ impl Channels {
         Ok(())
     }
 
-    /// Fails unless each name is valid and unique, and each target is a member with the expected input.
+    /// Fails unless each name is valid and unique, and each target is a member with the expected input. A
+    /// member's targets are the services to which its declaration sends messages.
     fn check(&self) -> Result<(), String> {
         let names: Vec<_> = self.members.iter().map(|member| member.name.as_str()).collect();
         for (index, Member { name, targets, .. }) in self.members.iter().enumerate() {

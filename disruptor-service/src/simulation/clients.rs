@@ -1,5 +1,8 @@
-//! Simulated clients. They read from the leader's real sessions, and compare that with what the stages of the
-//! reference have sent.
+//! Simulated clients. They read messages from the leader's real sessions, and compare these with the messages
+//! that the *reference replica* has sent. That replica applies every entry first, and never stops.
+//!
+//! A client's `number` is its name in the steps of a test case. Its `id` is what the service knows it by, and
+//! is new for each session.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -47,10 +50,11 @@ fn receive_all(attachment: &mut Attachment, resume: &mut Resume) -> Vec<Vec<u8>>
             messages.push(message.json.to_vec());
             true
         });
-        // `next_sequence` is `MAX` if no message is left.
+        // `read` sets `next_sequence` to the log sequence of the next unread message, or to `MAX` if there is
+        // none.
         has_more = attachment.next_sequence != Sequence::MAX;
     }
-    // The last message isn't acknowledged, as if its acknowledgement were still in flight.
+    // Acknowledge all messages but the last, to simulate an acknowledgement that is still in flight.
     attachment.acknowledge(resume.received.saturating_sub(1));
     messages
 }
@@ -78,8 +82,11 @@ impl Clients {
         if is_repeated { fault(format!("The stages got {event:?} twice.")) } else { Ok(()) }
     }
 
-    /// Connects a client to its open session, and returns `None`. A client without one gets a new id, which
-    /// is returned: log the opening of a session for that id, and then call this again.
+    /// Drops the client's connection, if it has one, and connects the client to its open session. Returns
+    /// `None` if that works.
+    ///
+    /// If the client has no open session as this `caller`, it gets a new id, which is returned. Then log the
+    /// opening of a session for that id, and call this again.
     pub(super) fn connect(
         &mut self,
         number: u64,
@@ -99,7 +106,8 @@ impl Clients {
         Ok(Some(self.ids))
     }
 
-    /// Attaches a client to its session. Returns false if it has no open session as this `caller`.
+    /// Attaches a client to its session. Returns false if it has no open session as this `caller`. Fails if
+    /// the leader refuses a session that should be open.
     fn try_to_resume(
         &mut self,
         number: u64,
@@ -122,10 +130,14 @@ impl Clients {
         Ok(false)
     }
 
+    /// Returns the origin with which a call of this client is logged. The client's id in the origin links the
+    /// call to the client's session.
     pub(super) fn origin(&self, number: u64) -> Origin {
         Origin::Connection(Some(ClientCall { client: self.clients[&number].id, number: 0, acknowledged: 0 }))
     }
 
+    /// Drops the client's connection. Its session stays open for a grace period that begins at `now`, so that
+    /// the client can resume it.
     pub(super) fn disconnect(&mut self, number: u64, now: u64) {
         if let Some(client) = self.clients.get_mut(&number)
             && let Some(attachment) = client.attachment.take()
@@ -134,6 +146,7 @@ impl Clients {
         }
     }
 
+    /// Makes the leader close the client's session. Does nothing if the client isn't connected.
     pub(super) fn leave(&self, number: u64) {
         if let Some(Client { attachment: Some(attachment), .. }) = self.clients.get(&number) {
             attachment.leave();

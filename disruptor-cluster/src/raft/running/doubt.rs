@@ -1,4 +1,7 @@
-//! Ends the doubt about a disk that is a copy.
+//! Decides whether a node whose data directory is a copy may keep voting.
+//!
+//! Such a node is *in doubt*, and doesn't vote until that is decided. It has one vote in each Raft group of
+//! which it is a voter, and these votes belong to the id of its *disk*, which is its data directory.
 
 use std::sync::Arc;
 
@@ -14,24 +17,26 @@ impl Node {
     /// Decides whether this node keeps its votes, after its data directory has turned out to be a copy. A
     /// copy may be outdated, and so may have forgotten votes or entries.
     ///
-    /// The node loses its votes if the others have a leader. It keeps them if they have none and all voters
-    /// vouch for it, as happens when all disks were moved at once.
+    /// The node loses its votes if the others have a leader. It keeps them if the others have no leader and
+    /// every voter vouches for it, as happens when all disks were moved at once. A voter vouches for the disk
+    /// if it has connected, and has seen no later state of that disk.
     pub(crate) async fn settle_doubt(self: Arc<Self>) {
         let Endpoint { identity, peers, .. } = &*self.endpoint;
         let disk = identity.id();
         let mut vouched_since = None;
         while identity.is_in_doubt() {
             sleep(POLL_INTERVAL).await;
-            // The registry is the replicated list of pipelines.
+            // The registry is the replicated list of pipelines. `survey` asks all connected nodes about their
+            // replicas of it.
             let Ok(registry) = self.replica(&Key::REGISTRY) else { continue };
             let has_other_leader = registry.survey().await.iter().any(|it| it.is_leader);
             if has_other_leader {
-                // The cluster works without this node's votes, so the disk takes a new id, which has none.
+                // The cluster works without this node, so give up the votes: a disk with a new id is no voter
+                // in any group.
                 identity.renew(disk);
                 return;
             }
             let connected = peers.all();
-            // A voter vouches for this disk if it has connected, and has seen no later state of the disk.
             let is_vouched = self.has_all_peers(&connected)
                 && registry.members().voting().all(|(_, voter)| identity.is_vouched_by(voter.disk));
             if !is_vouched {
@@ -47,8 +52,10 @@ impl Node {
         }
     }
 
-    /// Whether every configured peer is connected, or an operator has said that the absent ones are lost. A
-    /// copied disk must wait for these peers too, because it may not know the newest voters.
+    /// Whether every configured peer is connected, or an operator has said that the absent ones are lost.
+    ///
+    /// It isn't enough to wait for the voters that the disk lists: an outdated copy may lack the newest
+    /// voters.
     fn has_all_peers(&self, connected: &[Arc<Peer>]) -> bool {
         let Endpoint { identity, settings, .. } = &*self.endpoint;
         let is_connected =

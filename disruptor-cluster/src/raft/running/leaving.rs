@@ -2,6 +2,10 @@
 //!
 //! A node announces that it leaves before it asks the others. So of two nodes that leave at once, at least
 //! one hears of the other, and doesn't count on its vote.
+//!
+//! Each replicated stream is a Raft *group*, and so is the list of pipelines (`Key::REGISTRY`). A *survey*
+//! asks all connected nodes about their replicas of a group. A replica is *in doubt*, and doesn't vote, while
+//! its disk may be an outdated copy.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -37,7 +41,8 @@ struct OtherVoters<'a> {
 }
 
 impl OtherVoters<'_> {
-    /// Whether those that stay are a majority.
+    /// Whether the staying voters are a majority of the other voters, who form the group once this replica
+    /// has left.
     fn have_majority(&self) -> bool {
         self.staying > self.absent.len() + self.leaving.len()
     }
@@ -55,7 +60,8 @@ impl OtherVoters<'_> {
 }
 
 impl Replica {
-    /// Whether this replica is a member, and no earlier replica of its server still votes.
+    /// Whether this replica is a member and isn't in doubt, and no earlier replica of its server is still a
+    /// voter. A server gets a new replica when it has lost its data, for example.
     fn has_joined(&self) -> bool {
         let members = self.members();
         let own = self.endpoint.member();
@@ -106,6 +112,8 @@ impl Node {
     /// Marks this node as leaving, so that other nodes that want to leave no longer count on its vote, and
     /// then runs [`check_leave`](Self::check_leave). If the check fails, the mark is taken back.
     pub(crate) async fn begin_leave(&self) -> io::Result<()> {
+        // The mark is a count above 0. With a count, a refused attempt doesn't clear the mark of another
+        // attempt.
         *lock(&self.leaves) += 1;
         let checked = self.check_leave().await;
         if checked.is_err() {
@@ -116,8 +124,10 @@ impl Node {
 
     /// Waits until this node's replica of the list of pipelines has joined its group, or has left already.
     async fn wait_until_joined(&self) {
-        // The pipelines' groups need no wait: once the list has removed an absent voter, they remove it too.
+        // Only the list's group is checked. Once the list has removed this server's earlier replica from its
+        // voters, the pipelines' groups remove theirs too.
         let has_joined = || self.replica(&Key::REGISTRY).is_ok_and(|list| list.has_joined());
+        // `site` fails if this node has no replica of the list, not even a closed one.
         let has_left = || self.site(&Key::REGISTRY).is_err();
         while !has_left() && !has_joined() {
             sleep(POLL_INTERVAL).await;
@@ -126,15 +136,15 @@ impl Node {
 
     /// Fails if this node is still joining, or if a group would have no majority without it.
     pub(crate) async fn check_leave(&self) -> io::Result<()> {
-        // Until this node has joined, the replica of its former disk may still be a voter. Leaving removes
-        // only the current replica, so that voter would stay in the group.
+        // Until this node has joined, a replica on its former disk may still be a voter. Leaving removes only
+        // the current replica, so the former one would stay a voter. Therefore wait for the join.
         timeout(LEADER_TIMEOUT, self.wait_until_joined()).await.map_err(|_| io::Error::other(NOT_JOINED))?;
         let deadline = Instant::now() + LEADER_TIMEOUT;
         loop {
             let leaving = self.find_leaving().await;
             let Err(no_majority) = self.check_groups(&leaving).await else { return Ok(()) };
-            // If another server may be leaving too, fail at once. After its leave, a retry could pass, and
-            // both servers would go.
+            // If another server may be leaving too, don't retry. A retry could pass once that server has
+            // left, and then both servers would go.
             if !leaving.is_empty() {
                 return Err(no_majority);
             }
@@ -154,7 +164,8 @@ impl Node {
         futures_util::stream::iter(replicas).map(Ok).try_for_each_concurrent(MAX_SURVEYS, check).await
     }
 
-    /// Returns the peers that are leaving, and those that don't respond.
+    /// Returns the peers that are leaving. A peer that doesn't respond is included, because it may be
+    /// leaving.
     async fn find_leaving(&self) -> BTreeSet<DiskId> {
         // An async closure here crashes rustc 1.95 in incremental builds.
         let disk_if_leaving = |peer: Arc<Peer>| async move {
@@ -169,6 +180,7 @@ impl Node {
 async fn says_it_stays(peer: &Peer) -> bool {
     let reply = timeout(LEADER_TIMEOUT, peer.link.call(&Request::IsLeaving).raw()).await;
     let Ok(Ok(reply)) = reply else { return false };
-    // A peer that stays refuses `IsLeaving`. So does an earlier release, which therefore counts as staying.
+    // An error reply means that the peer stays: only a leaving peer accepts `IsLeaving`. An earlier release
+    // refuses the request too, and so counts as staying.
     decode_reply(&reply).is_err()
 }

@@ -1,4 +1,9 @@
 //! Has openraft change the members of a group, one [planned](Facts::plan) step at a time.
+//!
+//! Each replicated stream is a Raft *group*, and so is the list of pipelines, or *list* for short. A
+//! *learner* is a member without a vote. A *watcher* is the leader's record of a follower. A *look* is one
+//! pass of the loop in `keep_voters`. A *survey* asks all connected servers about their replicas of the
+//! group.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -33,6 +38,7 @@ impl Replica {
         match self.watchers.borrow().get(&id) {
             _ if id == self.id => None,
             Some(watcher) => watcher.left.map(|left_at| left_at.max(since).elapsed()),
+            // The leader has no record of the replica, so it counts as absent for the whole leadership.
             None => Some(since.elapsed()),
         }
     }
@@ -42,17 +48,20 @@ impl Replica {
     pub(crate) async fn keep_voters(self: Arc<Self>, node: Arc<Node>) {
         let mut watchers = self.watchers.subscribe();
         let since = Instant::now();
-        // This is `Some` only if the last look has ended in a wait for a learner.
+        // The number of committed entries at the last look, if that look has ended in a wait for a learner.
+        // It is the goal that the learner must reach.
         let mut committed_at_last_look: Option<u64> = None;
         loop {
             let members = self.members();
+            // For each replica, the index after the last entry that it is known to have.
             let log_ends = self.matched();
             if !members.is_voter(self.id) {
                 // This leader has removed itself, so openraft allows it no further change.
                 return;
             }
-            // A pipeline's voters follow those of the list of pipelines. So by the time a pipeline shows a
-            // change, the list has completed it.
+            // In a pipeline's group, a replica gets a vote only if its server is a voter of the list.
+            // `list_members` is `None` while the list's voters change, so the list completes a change before
+            // a pipeline follows it.
             let list_members = settled_list_members(&node);
             let role = self.group_role(list_members.as_ref());
 
@@ -66,9 +75,12 @@ impl Replica {
             if let Some(change) = facts.plan() {
                 self.make_planned_change(change).await;
             } else if has_staying_learner(&members, &present) {
+                // A learner may be catching up, so poll its progress.
                 committed_at_last_look = Some(committed);
                 sleep(LEARNER_INTERVAL).await;
             } else {
+                // There is nothing to do until a follower's record changes, or an absent member counts as
+                // gone.
                 let _ = timeout(self.time_to_next_look(&members, since), watchers.changed()).await;
             }
         }
@@ -99,17 +111,20 @@ impl Replica {
         }
     }
 
-    /// Returns how long the leader may wait for news of its followers. That is forever, unless a member is
-    /// absent, and so may soon count as gone.
+    /// Returns how long the leader may wait for a change in its followers' records before it looks again.
+    /// There is no limit unless a member is absent, because only an absent member can come to count as gone
+    /// without such a change.
     fn time_to_next_look(&self, members: &Members, since: Instant) -> Duration {
         if members.all.keys().any(|id| self.absence(*id, since).is_some()) {
+            // `idle_interval` grows with the node's number of groups, which limits the node's wake-ups.
             ABSENCE_INTERVAL.max(self.turns.idle_interval())
         } else {
             Duration::MAX
         }
     }
 
-    /// Returns this leader, and the replicas that follow it now.
+    /// Returns this leader and the replicas that follow it now, each with whether it may vote, and whether it
+    /// wants to leave.
     fn present(
         &self,
         watchers: &BTreeMap<ReplicaId, Watcher>,
@@ -119,10 +134,12 @@ impl Replica {
         let own = Present { member: self.endpoint.member(), may_vote: true, leaves: false };
         let mut present = BTreeMap::from([(self.id, own)]);
         for (id, watcher) in watchers.iter().filter(|(_, it)| it.is_present()) {
+            // In a pipeline's group, only servers that are voters of the list may vote.
             let is_listed = match role {
                 GroupRole::List => true,
                 GroupRole::Pipeline(list) => list.is_some_and(|list| list.has_voter_on(&watcher.member)),
             };
+            // `is_complete` says that the application has all the data that it keeps beside the stream.
             let may_vote = watcher.report.is_complete && has_caught_up(*id) && is_listed;
             present.insert(
                 *id,
@@ -132,14 +149,17 @@ impl Replica {
         present
     }
 
-    /// Keeps `surveyed_ids` current, for as long as the replica runs. A follower that is behind has an
-    /// outdated list of members. To notice a voter that has lost its replica, it must ask the other servers
-    /// for the ids of their replicas.
+    /// Keeps `surveyed_ids` current, for as long as the replica runs. While this follower is behind, that map
+    /// has the id of the replica on each server that responds.
+    ///
+    /// `voter_names` needs the map to notice a voter that has lost its replica, because a follower that is
+    /// behind has an outdated list of members.
     pub(crate) async fn keep_surveying_while_behind(self: Arc<Self>) {
         let mut following = self.following.subscribe();
         let mut leader_end = 0;
         loop {
-            // Without a leader, keep the end that the last leader has reported.
+            // `leader_end` is the sequence after the leader's last event. Without a leader, keep the
+            // value that the last leader has reported.
             leader_end = following.borrow_and_update().end().unwrap_or(leader_end);
             let is_behind = self.machine.stream.committed() < leader_end;
             if is_behind {
@@ -159,15 +179,16 @@ impl Replica {
         *lock(&self.surveyed_ids) = others.iter().map(|it| (it.member.disk, it.replica)).collect();
     }
 
-    /// Returns the servers whose votes are committed, without those that are known to have lost their
-    /// replicas.
+    /// Returns the names of the servers that are voters by a committed change. Servers that are known to have
+    /// lost their replicas are left out.
     pub(crate) fn voter_names(&self) -> Vec<String> {
         let committed = self.committed_members();
         let latest = self.members();
         let own = self.endpoint.member();
         let mut names = BTreeSet::new();
         for (id, voter) in committed.voting() {
-            // A vote that is being added or removed is missing from one of these sets, and doesn't count.
+            // `voters` is a list of sets, because Raft has an old and a new set during a change. A voter that
+            // is being added or removed is missing from one of the sets, and doesn't count.
             let is_settled = committed.voters.iter().chain(&latest.voters).all(|voters| voters.contains(&id));
             if !is_settled {
                 continue;
@@ -182,7 +203,8 @@ impl Replica {
     }
 
     /// Whether the server of another voter is known to have a different replica now, and so has lost the one
-    /// with this `id`. `own` is this server.
+    /// with this `id`. `own` is this server, and `latest` are the newest members, which may not be committed
+    /// yet.
     fn is_voter_replaced(&self, id: ReplicaId, voter: &Member, own: &Member, latest: &Members) -> bool {
         let has_reported_other_id =
             lock(&self.surveyed_ids).get(&voter.disk).is_some_and(|other| *other != id);

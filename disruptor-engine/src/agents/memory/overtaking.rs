@@ -1,7 +1,8 @@
 //! Decides when an agent handles an urgent message before its backlog.
 //!
 //! An urgent message stays in its slot, so its sequence is the same for all agents. The agent reads it from
-//! there, and passes the slot when it arrives at it.
+//! there ahead of its position, and skips the slot when its position gets there. The *backlog* is the
+//! ordinary messages that wait for the agent.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -16,24 +17,26 @@ use crate::agents::ring::Notes;
 pub(crate) struct Overtaking {
     /// The urgent messages that are done, in ascending order.
     done: VecDeque<Sequence>,
-    /// How many of them came after the last message of the backlog.
+    /// How many urgent messages the agent has handled since it last arrived at a message of the backlog.
     in_a_row: u32,
-    /// The last message that has failed. Nothing overtakes it, because its attempts, its outputs and its dead
-    /// letter are each remembered for one message only.
+    /// The last message that has failed. No message may overtake it until it is done, because the agent
+    /// remembers attempts, outputs and a dead letter for only one message at a time.
     failed: Option<Sequence>,
 }
 
 impl Overtaking {
-    /// Returns the next urgent message, if the agent may handle it before the message at `position`.
+    /// Returns the next urgent message, if the agent may handle it before the message at `position`. `notes`
+    /// lists the ring's urgent messages and control messages, and is unrelated to a stream's notes.
     pub(super) fn next(&self, notes: &Notes, agent: &str, position: Sequence) -> Option<Sequence> {
         // Skip the urgent messages that are done already.
         let from = self.done.back().map_or(position, |last_done| position.max(last_done + 1));
         let urgent = notes.next_urgent(from)?;
         if self.in_a_row >= URGENT_IN_A_ROW {
-            // It is the backlog's turn.
+            // It is the backlog's turn, so that a flood of urgent messages can't starve it.
             return None;
         }
-        // Nothing overtakes a failed message, or a control message for this agent.
+        // The urgent message must not overtake a failed message (see the field `failed`), or a control
+        // message for this agent, such as `Pause`.
         let overtaken = position..urgent;
         if self.has_unfinished_failure(&overtaken) || notes.has_control(agent, overtaken) {
             return None;
@@ -41,7 +44,8 @@ impl Overtaking {
         Some(urgent)
     }
 
-    /// Whether the last message that has failed is among these, and isn't done yet.
+    /// Whether the last message that has failed is among `messages`, and hasn't since been finished as an
+    /// urgent message.
     fn has_unfinished_failure(&self, messages: &Range<Sequence>) -> bool {
         self.failed.is_some_and(|failed| messages.contains(&failed) && !self.is_done(failed))
     }

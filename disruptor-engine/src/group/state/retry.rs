@@ -1,4 +1,9 @@
 //! Makes a group deliver the event of a dead letter again.
+//!
+//! The group has read the events below the dispatcher's *frontier*. Such an event is *open* until it is
+//! *finished*, as by an acknowledgement or a dead letter. Equal dead letters are stored only once. So a
+//! retried event is marked with the number of its dead letter, which makes the letter for another failure
+//! differ. Raising `version` makes the group save its state.
 
 use std::hash::BuildHasher;
 
@@ -23,6 +28,8 @@ impl GroupState {
             let reason = format!("belongs to `{}`, not to `{}`", letter.consumer, self.stage);
             return refuse_retry(letter, &reason);
         }
+        // Finish loading the group and end the expired leases, so that the dispatcher knows which events are
+        // open.
         self.refresh()?;
         if self.has_lost_event_of(letter)? {
             let reason = "has an event that a truncation or a failover has removed: resend it instead";
@@ -31,8 +38,9 @@ impl GroupState {
         let sequence = letter.event.sequence;
         let is_open = self.dispatcher.state(sequence).is_some();
         if is_open {
-            // The event will be delivered anyway, perhaps because a crash has made the group forget the dead
-            // letter. Only mark it as a retry, so that another failure gets a new dead letter.
+            // An open event will be delivered anyway. It may be open because the group crashed before it
+            // saved that the event was finished. Only mark it as a retry, so that another failure gets a new
+            // dead letter.
             self.dispatcher.mark_retry(sequence, letter.number as u32);
             self.version += 1;
             Ok(())
@@ -43,7 +51,8 @@ impl GroupState {
         }
     }
 
-    /// Whether the sequence of a dead letter's event now has no committed event, or another one.
+    /// Whether the stream has lost the event of a dead letter: it has no committed event at that sequence, or
+    /// a different one.
     fn has_lost_event_of(&mut self, letter: &DeadLetter<'_>) -> Result<bool, GroupError> {
         let sequence = letter.event.sequence;
         if sequence >= self.core.signal.committed() {
@@ -53,13 +62,16 @@ impl GroupState {
         Ok(current != letter.event)
     }
 
-    /// Answers the retry of an event that the group has yet to read, and so will deliver anyway.
+    /// Accepts or refuses the retry of an event that the group has yet to read, and so will deliver anyway.
+    /// Nothing changes in either case.
     fn retry_unread(&self, letter: &DeadLetter<'_>) -> Result<(), GroupError> {
         if self.run.is_rerun {
-            // The group reads old events again, as after a rewind. That delivery serves as the retry.
+            // The group reads old events again, as after a rewind. A failure in such a rerun gets a new dead
+            // letter, so the coming delivery serves as the retry.
             return Ok(());
         }
-        // An unread event can't be marked as a retry, so another failure might get no new dead letter.
+        // Only an open event can be marked as a retry. Without the mark, another failure could give a dead
+        // letter equal to this one, which wouldn't be stored.
         refuse_retry(letter, "has an event that the group will deliver again anyway: let a worker pull it")
     }
 

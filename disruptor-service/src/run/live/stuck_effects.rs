@@ -1,4 +1,8 @@
 //! Notices stuck effects, and sets their run aside as a [side run](crate::ring::side_run).
+//!
+//! A *run* is one start of the service's ring and threads. It is *live* once it leads and has replayed the
+//! log. A stuck effect fills the ring, and so can keep the replay from ending. That run then becomes the side
+//! run, which only runs the effects, and a new *main run* without effects answers the calls.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -21,7 +25,8 @@ impl<D: Declaration> Run<D> {
         let processed = self.shared.gate.processed();
         for (port, stall) in ports.effects.iter().zip(&mut *lock(&self.handle.stalls)) {
             let next = port.next();
-            // Effects run only on the leader.
+            // Effects run only on the leader. They come after the collector, so an effect has work if its
+            // position, `next`, is behind the collector's, `processed`.
             let has_work = ports.signals.leads.get() && next < processed;
             if !has_work {
                 *stall = None;
@@ -32,6 +37,8 @@ impl<D: Declaration> Run<D> {
         }
     }
 
+    /// Whether an effect has had work without progress for `MAX_STALL_IN_RECOVERY`, as `observe_effects` has
+    /// recorded.
     pub(super) fn has_stuck_effect(&self) -> bool {
         let stalls = lock(&self.handle.stalls);
         stalls.iter().flatten().any(|stall| stall.since.elapsed() >= MAX_STALL_IN_RECOVERY)
@@ -39,6 +46,7 @@ impl<D: Declaration> Run<D> {
 
     /// Whether this run isn't live yet, and waits for a stuck effect of its own.
     fn is_recovery_held_up(&self) -> bool {
+        // If this run has a side run, the effects run there, and can't hold this run up.
         let has_own_effects = self.side_run.is_none();
         !self.handle.ports.is_live.get() && has_own_effects && self.has_stuck_effect()
     }
@@ -46,12 +54,15 @@ impl<D: Declaration> Run<D> {
     /// If a stuck effect holds up the recovery, tries to turn this run into a side run, which only runs the
     /// effects. On success, returns the effects' ports, with which the caller must start a new main run.
     ///
-    /// A run that couldn't go live with its present recovery plan is made to end instead.
+    /// If the run's recovery plan is outdated, this makes the run fail with `Replan` instead, and returns
+    /// `None`.
     pub(crate) fn set_aside_if_stuck(&mut self) -> Option<Arc<[EffectPort]>> {
         if !self.is_recovery_held_up() {
             return None;
         }
         let ports = &self.handle.ports;
+        // A change such as a new stateful stage or a reshard must take effect at the end of the log. The plan
+        // is outdated if it has another sequence for that change, and the run then can't go live.
         let needs_new_plan = lock(&self.handle.watch).is_premature(self.log.next_sequence());
         if needs_new_plan {
             // The supervisor then plans the recovery again.
@@ -60,10 +71,11 @@ impl<D: Declaration> Run<D> {
         }
         let is_set_aside = ports.side_run.set_aside(|| self.shared.gate.processed());
         if !is_set_aside {
-            // The collector is in a batch, or the run is aside already.
+            // A run can be set aside only between two batches of its collector, so that two collectors never
+            // answer calls. The collector is in a batch now, or the run is aside already.
             return None;
         }
-        // From now on, the main run stores the snapshots.
+        // Stop this run's snapshots, because the new main run stores them from now on.
         self.threads.stop_snapshots(ports);
         Some(Arc::clone(&ports.effects))
     }
@@ -76,8 +88,9 @@ impl<D: Declaration> Run<D> {
 
     /// Whether the effects in the side run have caught up with this live run.
     ///
-    /// This run keeps moving, so the effects need only reach the position that it had at the previous call.
-    /// Call this once in each turn of the supervisor.
+    /// This run keeps moving, so the effects need only reach the position that this run had when this method
+    /// was last called. The first check only records that position. Call this once in each turn of the
+    /// supervisor's loop.
     pub(crate) fn has_side_run_caught_up(&mut self) -> bool {
         let ports = &self.handle.ports;
         if self.side_run.is_none() || !ports.is_live.get() {
@@ -104,6 +117,7 @@ impl<D: Declaration> Run<D> {
             port.desk.serve();
         }
         self.end()?;
+        // Fail the callers that are still waiting for a reply.
         shared.gate.interrupt(&"the service has restarted, because its effects have caught up", None);
         Err(RunError::Replan)
     }

@@ -1,4 +1,8 @@
 //! How fit a replica is to lead, by what its host, its disk and its files say.
+//!
+//! The *host* is the application that uses the replica's stream. A replica that is `NotReady` leads only
+//! while no other is ready. One that is `Barred` would give wrong results, and doesn't stand for election. A
+//! *run* lasts from the opening of the replica's files to their closing.
 
 use std::io;
 use std::sync::Arc;
@@ -23,6 +27,7 @@ pub(super) struct Fitness {
 
 impl Fitness {
     /// Combines what is known about a replica, and picks the most important reason why it shouldn't lead.
+    /// `files` is the readiness that follows from any damage to the replica's files.
     fn combine(
         host: HostState,
         files: Readiness,
@@ -57,6 +62,8 @@ impl Fitness {
 struct HostState {
     readiness: Readiness,
     problem: Option<String>,
+    /// Whether the host has all the data that it keeps beside the stream. A new replica becomes a voter only
+    /// then.
     is_complete: bool,
 }
 
@@ -76,7 +83,8 @@ impl DiskState {
     }
 }
 
-/// Records since when the host has had a problem, and fails once that has lasted for `HOST_RETRY_DELAY`.
+/// Records since when the host has had a problem, and fails once that has lasted for `HOST_RETRY_DELAY`. The
+/// error ends the run, and the next run offers the stream to the host again.
 fn track_host_problem(run: &mut Run<'_>, problem: Option<&str>) -> io::Result<()> {
     let Some(problem) = problem else {
         run.host_problem = None;
@@ -101,6 +109,7 @@ impl Group {
         let disk = DiskState::of(run);
         let leaves = self.wishes.leave.is_some();
         self.track_damage(run);
+        // `is_restored` is set once the stream has the notes and saved states that belong to its events.
         let is_leaving_or_catching_up = leaves || !run.is_restored;
         let fitness = Fitness::combine(host, self.files_readiness(), disk.problem, is_leaving_or_catching_up);
 
@@ -117,8 +126,9 @@ impl Group {
         Ok(fitness)
     }
 
-    /// Returns the host's state without waiting for its lock. If the lock is held, the host counts as not
-    /// ready, and `is_complete` keeps its last value, `was_complete`.
+    /// Returns the host's state without waiting for its lock, which a job holds for as long as it calls the
+    /// host. If the lock is held, the host counts as not ready, and `is_complete` keeps its last value,
+    /// `was_complete`.
     fn ask_host(&self, was_complete: bool) -> HostState {
         match self.try_host() {
             Some(host) => HostState {
@@ -134,13 +144,13 @@ impl Group {
         }
     }
 
-    /// Records the open stream's damage. While there is some, a task in `run.healing` waits until it can be
-    /// repaired.
+    /// Records the open stream's damage in `self.case`. While there is damage, a task in `run.healing` waits
+    /// until it can be repaired.
     fn track_damage(&mut self, run: &mut Run<'_>) {
         let damage = run.store.stream.damage();
         let known_damage = self.case.as_ref().map(|case| &case.damage);
         if damage.as_ref() != known_damage {
-            // Drop the task for the earlier damage.
+            // The damage has changed or is gone, so cancel the task for the earlier damage by dropping it.
             run.healing = None;
         }
         let stream_opens = true;
@@ -157,9 +167,9 @@ impl Group {
     fn files_readiness(&self) -> Readiness {
         let Some(Case { damage, .. }) = &self.case else { return Readiness::Ready };
         let is_consumer_file = matches!(Part::of(&self.site.directory, damage), Part::Consumer(_));
-        // As the leader, this replica would replace the other replicas' intact consumer states with its own
-        // damaged one. A file that a crash may have torn is no such risk, because the stream uses a second
-        // copy.
+        // A damaged consumer file bars the replica: as the leader, it would replace the other replicas'
+        // intact consumer states with its damaged one. The exception is a file that a crash may have torn.
+        // That file is one of two copies, and the stream uses the other.
         if is_consumer_file && !damage.may_be_torn {
             Readiness::Barred(damage.message.clone())
         } else {
@@ -167,7 +177,8 @@ impl Group {
         }
     }
 
-    /// Records the damage that the stream has now, and whether the stream `opens` in spite of it.
+    /// Publishes the damage that the stream has now, and records it in `self.case`. `opens` says whether the
+    /// stream can be opened in spite of the damage.
     pub(super) fn note_damage(&mut self, damage: Option<Damage>, opens: bool) {
         self.status_publisher.publish_damage(damage.as_ref());
         let Some(damage) = damage else {
@@ -175,7 +186,8 @@ impl Group {
             return;
         };
         let since = match &self.case {
-            // The same file was already damaged.
+            // The same file was already damaged, so keep the time of that finding. The repair counts from
+            // this time how long it has waited for other replicas to supply the data.
             Some(earlier) if earlier.damage.path == damage.path => earlier.since,
             _ => Instant::now(),
         };

@@ -7,9 +7,15 @@
 //! 3. It closes the stream, and waits until the accepted events are committed.
 //! 4. It hands over to the best successor.
 //!
-//! Raft may elect a replica whose host can't serve, because only that one has every entry. It then only
-//! replicates, and hands over as soon as another replica is ready. Only a replica that has never served can
-//! follow afterwards without being opened again.
+//! Raft may elect a replica whose *host*, the application that uses the stream, can't serve, because only
+//! that replica has every entry. It then only replicates, and hands over as soon as another replica is ready.
+//! A replica that has served may have events that are never committed, so it must be opened again before it
+//! follows. One that has never served can follow at once.
+//!
+//! A *run* lasts from the opening of the replica's files to their closing. A *turn* is one pass of the
+//! leader's loop. A *watcher* is the leader's record of a follower. A *barred* replica would give wrong
+//! results as the leader. A *rival* is a second Raft log for the same group, as after two recoveries at once.
+//! If the rival *prevails*, this side must accept no events. `wishes` are an operator's pending requests.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -44,7 +50,8 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_MINORITY_TIME: Duration = Duration::from_secs(2);
 const MAX_COMMIT_TIME: Duration = Duration::from_secs(10);
 
-/// A leader counts as available for this long, or for a lease, after its majority has stopped following it.
+/// After its majority has stopped following it, a leader still counts as available for this long, or for a
+/// lease if that is longer.
 const MAX_UNFOLLOWED_TIME: Duration = Duration::from_secs(1);
 
 /// A follower that lacks more than this would make a handover take long.
@@ -78,13 +85,14 @@ struct Leadership {
     /// Whether that task has ended.
     is_drained: bool,
     handover: Option<Handover>,
-    /// The follower that has just asked for a handover.
+    /// The follower that has just asked to take over.
     asked: Option<ReplicaId>,
     /// When the replica was last ready, and when it last had a majority.
     ready_at: Instant,
     majority_at: Instant,
-    /// The last applied entry, and when that last changed or was the last of the log.
+    /// The last applied entry.
     applied: Option<Id>,
+    /// When an entry was last applied, or the leader last had none left to apply.
     progress_at: Instant,
     /// When the last applied entry changed.
     applied_at: Instant,
@@ -97,7 +105,7 @@ struct Turn {
     /// Whether it has applied an entry of its own term.
     is_current: bool,
     fitness: Fitness,
-    /// The voters that could take over at once, the best one first.
+    /// The voters that could take over at once, in the order in which they are preferred.
     successors: Vec<ReplicaId>,
     has_majority: bool,
 }
@@ -121,8 +129,10 @@ impl Subscriptions {
 }
 
 impl Replica {
-    /// Returns the voters that could take over at once, the best one first.
+    /// Returns the voters that could take over at once, the highest `rank` first. The rank is pseudo-random,
+    /// and differs between groups, which spreads their leaders over the servers.
     fn successors(&self, members: &Members) -> Vec<ReplicaId> {
+        // For each replica, the index of the first entry that it isn't known to have.
         let matched = self.matched();
         let watchers = self.watchers.borrow();
         let log = self.machine.log.state();
@@ -151,10 +161,12 @@ impl Replica {
         }
     }
 
-    /// Returns why publishers must be refused, if full disks leave no majority with room for their events.
-    /// The consumers' progress then still commits, so that retention can make room.
+    /// Returns why publishers must be refused, if followers' full disks leave no majority with room for new
+    /// events. Only events are refused: the consumers' progress still commits, so that retention can make
+    /// room.
     fn lack_of_room(&self, members: &Members) -> Option<String> {
         let watchers = self.watchers.borrow();
+        // Absent followers don't count as having room below, but they alone are no reason to refuse.
         if !watchers.values().any(is_full) {
             return None;
         }
@@ -166,7 +178,8 @@ impl Replica {
         Some(format!("the disks of these servers are full: {}", names.join(", ")))
     }
 
-    /// Tells the state machine that the stream leads under this vote. Returns what it has applied so far.
+    /// Tells Raft's state machine that the stream leads under this vote. Returns what the state machine has
+    /// applied so far.
     fn mark_as_leading(&self, vote: Ballot) -> Applied {
         let mut state = self.machine.state();
         assert!(state.leading.is_none(), "a stream is opened again before it leads again");
@@ -177,6 +190,7 @@ impl Replica {
     /// Returns the message for a leader that has no majority. It includes the known failures to connect, but
     /// doesn't list the missing voters.
     fn describe_minority(&self) -> String {
+        // Without members and replies, the message says "the other servers" instead of names.
         self.describe_absence(&Members::default(), &[])
     }
 
@@ -184,6 +198,7 @@ impl Replica {
     /// by the deadline. `own` is the vote under which this replica leads.
     async fn transfer(&self, own: Ballot, to: ReplicaId, deadline: Instant) -> bool {
         tracing::info!(node = self.endpoint.settings.node, group = self.key.name, to, "handing over");
+        // A later election has a winner, which may be this replica again.
         let is_decided = || {
             let vote = self.vote();
             vote.is_won && vote != own
@@ -232,12 +247,13 @@ impl Leadership {
         self.has_served() && !self.is_drained
     }
 
-    /// Whether a member counts towards this leader's majority.
+    /// Whether a member counts towards this leader's majority. A member's absence is the time for which it
+    /// hasn't followed this leader, counted from the election at the earliest.
     fn is_here(&self, members: &Members, id: ReplicaId) -> bool {
         match self.replica.absence(id, self.elected_at) {
             // It is the leader, or follows it.
             None => true,
-            // It may still begin to follow, so being connected is enough.
+            // It has been absent only briefly, and may still begin to follow, so being connected is enough.
             Some(absence) if absence < MAX_ABSENCE => {
                 members.all.get(&id).is_some_and(|it| self.replica.endpoint.peers.get(it.disk).is_ok())
             }
@@ -257,6 +273,8 @@ impl Leadership {
     /// Whether the status must say that the leader has no majority. Before the leader serves, a connected
     /// majority is enough. Once it serves, a majority must also follow it.
     fn lacks_majority(&self, turn: &Turn, is_serving: bool) -> bool {
+        // `majority_at` is when a majority last either followed this leader, or was connected and only
+        // briefly absent.
         let is_cut_off = turn.now - self.majority_at >= self.replica.endpoint.settings.lease;
         is_cut_off || (is_serving && !self.is_followed(turn))
     }
@@ -297,14 +315,14 @@ impl Leadership {
         Ok(())
     }
 
-    /// Whether this replica isn't ready to lead, and gets no more time to become so.
+    /// Whether this replica isn't ready to lead, and has used up any time that it gets to become ready.
     fn is_unfit(&self, node: &Node, turn: &Turn) -> bool {
         let is_awaited = self.is_awaited(node);
         if turn.fitness.is_ready() {
             return false;
         }
-        // A leader that returns with new settings has only just been opened, like the other replicas. It has
-        // time for as long as the group awaits it.
+        // An awaited leader has just restarted with new settings, and the others have left the election to
+        // it. It has only just been opened, so it gets time for as long as they wait, unless it is barred.
         if is_awaited && !turn.fitness.is_barred() {
             return false;
         }
@@ -330,7 +348,8 @@ impl Leadership {
             return true;
         }
         if turn.successors.is_empty() {
-            // No other replica can take over, so even an unfit leader stays, unless it does harm.
+            // No other replica can take over, so even an unfit leader stays. It goes only if it is barred and
+            // already serves.
             let may_serve_wrong_results = turn.fitness.is_barred() && self.has_served();
             return is_unfit && may_serve_wrong_results;
         }
@@ -391,8 +410,8 @@ impl Leadership {
     }
 }
 
-/// Returns the problem of a leader's host or disk. For a barred leader that doesn't serve, this falls back to
-/// the reason why it is barred.
+/// Returns the problem of a leader's host or disk, for its status. If there is none, but the leader is barred
+/// and doesn't serve, this returns why it is barred, because that is what keeps it from serving.
 fn own_problem(fitness: Fitness, is_serving: bool) -> Option<String> {
     match fitness.readiness {
         Readiness::Barred(reason) if !is_serving => fitness.problem.or(Some(reason)),
@@ -400,8 +419,9 @@ fn own_problem(fitness: Fitness, is_serving: bool) -> Option<String> {
     }
 }
 
-/// Marks the consumers' positions and large states in `applied` as replicated, so that a new leader doesn't
-/// send them again. Returns the names of the stream's consumers.
+/// Tells the stream which positions and large saved states of its consumers the replicas already have,
+/// according to `applied`, so that a new leader doesn't propose them again. Returns the names of the stream's
+/// consumers.
 fn skip_replicated(machine: &Shared, applied: Applied) -> io::Result<Vec<String>> {
     let Applied { positions, large_states, .. } = applied;
     machine.read(|source| {
@@ -418,8 +438,9 @@ async fn start_host(replica: &Arc<Replica>, host: Arc<Mutex<Box<dyn Host>>>) {
     let this = Arc::clone(replica);
     let lead = move || {
         let mut host = lock(&host);
-        // This job may begin only after the run has ended, when the host may already have the next run's
-        // stream. The host must then not be told to lead.
+        // `unblock` runs this job on another thread, perhaps only after the run has ended. The host may then
+        // have the next run's stream, and must not be told to lead. `is_serving` is `None` once the run is
+        // ending.
         let is_running = this.is_serving.borrow().is_some();
         if is_running {
             host.lead();
@@ -444,12 +465,16 @@ fn spawn_search_for_rivals(replica: &Arc<Replica>) -> Option<Task> {
 }
 
 impl Group {
-    /// Leads under this vote, turn by turn, until the leadership ends. Returns `None` if the replica has
-    /// never served and can follow at once. Otherwise the run ends, and the result says what comes next.
+    /// Leads under this vote, turn by turn, until the leadership ends.
+    ///
+    /// Returns `None` if the replica has never served, and so can follow within the same run. Any other
+    /// result ends the run, and `Some` says whether the replica is then opened again or stops.
     pub(super) async fn lead(&mut self, run: &mut Run<'_>, vote: Ballot) -> io::Result<Option<Next>> {
         let replica = Arc::clone(&run.replica);
         let node = &replica.endpoint.settings.node;
         tracing::info!(node, group = replica.key.name, term = vote.term, "elected");
+        // These tasks keep the voters up to date, and look for rivals. They are cancelled when they are
+        // dropped, at the end of this function.
         let _voters = Task(tokio::spawn(Arc::clone(&replica).keep_voters(Arc::clone(&self.node))));
         let _rivals = spawn_search_for_rivals(&replica);
         let mut subscriptions = Subscriptions::new(&replica);
@@ -491,15 +516,16 @@ impl Group {
         let rival = replica.rival(&self.node);
         run.refuse_events(replica.reason_to_refuse_events(rival.as_ref(), &turn.members));
         let is_serving = *subscriptions.serving.borrow_and_update() == Some(true);
-        // Keep a request to promote or resolve until the replica serves. It can lose its term before that,
-        // and must then try again.
+        // An operator's request to promote this replica, or to resolve, is complete only once the replica
+        // serves. Until then it can lose its term, and then needs the request in order to try again.
         if is_serving {
             self.fulfil_wishes(run);
         }
         self.show_leading(run, leadership, turn, rival, is_serving);
     }
 
-    /// Like `wait`, but also returns when the proposing task ends, or a subscribed value changes.
+    /// Waits for the next turn, or for something that ends the run. In addition to what `wait` waits for,
+    /// this returns when the proposing task ends, or a subscribed value changes.
     async fn wait_as_leader(
         &mut self,
         run: &mut Run<'_>,
@@ -534,11 +560,14 @@ impl Group {
         let members = replica.members();
         let is_current = applied.is_some_and(|id| id.is_from(leadership.vote));
         if is_current {
-            // A replica can win in the middle of a catch-up only if it has founded the group. There is then
-            // nothing left to copy, so the catch-up ends here.
+            // `is_partial` marks a catch-up, in which the replica copies the stream from another one. A
+            // replica can win an election in the middle of that only if it has founded the group. There is
+            // then nothing left to copy, so the catch-up ends here.
             if replica.machine.state().is_partial {
                 replica.machine.unblock(Shared::end_catch_up).await?;
             }
+            // Tell the host, once in each run, that the stream has its notes and saved states. This leader
+            // has applied all entries of earlier leaders, so it has nobody to catch up with.
             let has_caught_up = true;
             self.report_restored(run, has_caught_up).await;
         }
@@ -554,13 +583,15 @@ impl Group {
     fn begin_handover_if_due(&self, run: &Run<'_>, leadership: &mut Leadership, turn: &Turn) {
         let stop_deadline = self.stop_deadline(turn);
         let gives_way = leadership.should_give_way(&self.node, turn);
-        // A follower's request to lead counts only in this turn, and only if that follower can take over.
+        // A follower's request to lead counts only if that follower can take over. It counts only in this
+        // turn, so it is taken even if the function returns below.
         let requester = leadership.asked.take().filter(|follower| turn.successors.contains(follower));
         if leadership.handover.is_some() {
             return;
         }
         let stops = stop_deadline.is_some();
-        // A drained stream is closed already, so this leader can accept no more events.
+        // `is_drained` means that the stream was closed and the proposing task has ended, so this leader can
+        // accept no more events.
         if stops || gives_way || requester.is_some() || leadership.is_drained {
             tracing::debug!(group = self.key.name, stops, gives_way, to = requester, "ending the leadership");
             let commit_deadline = stop_deadline.unwrap_or(turn.now + UNFIT_TIME);
@@ -569,7 +600,8 @@ impl Group {
         }
     }
 
-    /// Returns the operator's deadline, if the replica must now hand over in order to stop or to leave.
+    /// Returns the operator's deadline, if the replica must now hand over because the operator has told it to
+    /// stop, or to leave the group.
     fn stop_deadline(&self, turn: &Turn) -> Option<Instant> {
         if let Some(deadline) = self.wishes.stop {
             return Some(deadline);
@@ -618,6 +650,7 @@ impl Group {
     /// follow without being opened again.
     async fn step_down(&mut self, leadership: &Leadership, turn: &Turn, handover: Handover) -> Option<Next> {
         let Leadership { replica, vote, .. } = leadership;
+        // Show the replica as unavailable, and as a standby that knows no leader.
         self.publish_status(false, Status::forget_leader);
         if self.wishes.returns {
             // The replica only restarts with other settings, so it asks the others to wait for its return.
@@ -639,8 +672,9 @@ impl Group {
         if self.wishes.stop.is_some() { deadline.min(handover.until) } else { deadline }
     }
 
-    /// Clears the operator's requests that are complete now that the replica serves: a promotion, and a
-    /// resolve if this run has begun a new history.
+    /// Clears the operator's requests that are complete now that the replica serves. A request to promote it
+    /// always is. A request to *resolve*, which makes it the only voter of a new Raft log, is complete if
+    /// this run has begun that log.
     fn fulfil_wishes(&mut self, run: &mut Run<'_>) {
         self.wishes.promote = None;
         if run.has_resolved {
