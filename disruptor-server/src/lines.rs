@@ -29,7 +29,7 @@ pub(crate) struct Writer {
     /// Whether only the data of events is written.
     is_bare: bool,
     last_time: LastTime,
-    /// In an array, the sequence of the first event. A reader may serialize that event more than once.
+    /// In an array, the sequence of the first event.
     first: Option<Sequence>,
     /// Present for the outputs of a service whose contract describes them, unless they are stored as JSON.
     convert: Option<WriteJson>,
@@ -101,8 +101,9 @@ impl Writer {
         if self.frame == Frame::ServerSent {
             put(into, &[b"id: ", digits, b"\ndata: "]);
         } else if self.frame == Frame::Array {
-            // Every event but the array's first gets a comma. Compare sequences rather than keep a flag,
-            // because a reader may write the first event more than once.
+            // Every event but the array's first gets a comma. This compares sequences, because the first
+            // event may be written again: a reader can free the buffer of a partly sent event, and later
+            // needs the same bytes to send the rest.
             let first = *self.first.get_or_insert(sequence);
             if sequence != first {
                 into.extend_from_slice(b",");
@@ -116,8 +117,8 @@ impl Writer {
         match self.frame {
             Frame::Lines => into.extend_from_slice(b"\n"),
             Frame::ServerSent => {
-                // In server-sent events, a carriage return ends a line. In JSON, a carriage return can only
-                // be whitespace.
+                // In server-sent events, a carriage return ends a line, so replace each with a space. That
+                // doesn't change the value, because in JSON a raw carriage return can only be whitespace.
                 if memchr::memchr(b'\r', &into[begin..]).is_some() {
                     for byte in into[begin..].iter_mut().filter(|byte| **byte == b'\r') {
                         *byte = b' ';
@@ -136,8 +137,9 @@ fn put(into: &mut BytesMut, parts: &[&[u8]]) {
     }
 }
 
-/// Returns an event's data in the form in which it is shown. Data that isn't JSON is converted if possible,
-/// and otherwise shown as a string or in base64. `converted` is the buffer for the output of `convert`.
+/// Returns an event's data in the form in which it is shown. Data that isn't marked as JSON is converted to
+/// JSON by `convert`, into the buffer `converted`, or shown in base64 if that fails. Without `convert`, the
+/// media type and the bytes decide whether it is shown as JSON, as a string or in base64.
 #[inline]
 fn data_of<'a>(event: &'a Event<'_>, convert: Option<WriteJson>, converted: &'a mut Vec<u8>) -> Data<'a> {
     converted.clear();
@@ -190,13 +192,15 @@ fn write_fields(event: &Event<'_>, into: &mut BytesMut) {
     if let Some(version) = event.version() {
         put(into, &[b",\"version\":", version.to_string().as_bytes()]);
     }
+    // This is false if the only attribute is the media type, which `content_type` above already shows.
     if has_attributes(event) {
         write_attributes(event, media, into);
     }
 }
 
-/// Appends a comma and the member `attributes`. `media` is the media type that fits the event's data now,
-/// which is shown instead of the one that the publisher has declared.
+/// Appends a comma and the member `attributes`. `media` is the media type that fits the event's data. It is
+/// shown instead of the type that the publisher has declared, because a stage may have replaced the data
+/// since.
 #[cold]
 fn write_attributes(event: &Event<'_>, media: Option<&str>, into: &mut BytesMut) {
     into.extend_from_slice(b",\"attributes\":{");

@@ -1,8 +1,8 @@
-//! The two saved states that make up a group.
+//! The two saved states that make up a consumer group.
 //!
-//! The group's consumer holds the whole state. If that state is large, most saves write only the changes
-//! since, to a note. The note names the state that it belongs to, so writing the whole state again outdates
-//! the note in the same step.
+//! The whole state is saved as the snapshot of a named consumer. If that state is large, most saves write
+//! only the changes since the last whole save, to a note. The note has the hash of the whole state that it
+//! belongs to, so writing a new whole state outdates the note without a second write.
 
 use disruptor_runtime::Sequence;
 
@@ -18,6 +18,8 @@ pub(super) enum Save {
 }
 
 impl Save {
+    /// Saves the bytes together with the sequence `next`. A note is stored as the snapshot of a consumer of
+    /// its own, so both cases save a snapshot.
     pub(super) fn write(&self, consumers: &Consumers, group: &Named, next: Sequence) -> Result<(), Error> {
         match self {
             Self::Whole(bytes) => group.save_snapshot(next, bytes),
@@ -26,8 +28,9 @@ impl Save {
     }
 }
 
-/// Like [`Named::load_snapshot`], but for a group, this returns the state merged with its saved changes. For
-/// the note that holds such changes, it returns `None`.
+/// Returns a consumer's saved state and the sequence that was saved with it, like [`Named::load_snapshot`].
+/// For a group, the state is merged with its saved changes. If `named` is itself the note with a group's
+/// changes, this returns `None`, because they count as part of the group's state.
 pub(crate) fn load(consumers: &Consumers, named: &Named) -> Result<Option<(Sequence, Vec<u8>)>, Error> {
     if named.is_changes() {
         return Ok(None);
@@ -47,8 +50,9 @@ pub(crate) fn load(consumers: &Consumers, named: &Named) -> Result<Option<(Seque
     Ok(Some((next, whole)))
 }
 
-/// Rolls back the saved state of a group that isn't loaded. The group forgets the events from `end` on, and
-/// the leases that it has given out so far count only for the events before `end`.
+/// Rolls back the saved state of a group that isn't in memory. The group forgets the events from `end` on,
+/// and the leases that it has given out so far count only for the events before `end`. New events will get
+/// the sequences from `end` on, and an old lease must not acknowledge them.
 pub(crate) fn seal(consumers: &Consumers, group: &Named, end: Sequence) -> Result<(), Error> {
     let (next, state) = match load(consumers, group) {
         Ok(Some(saved)) => saved,
@@ -60,8 +64,9 @@ pub(crate) fn seal(consumers: &Consumers, group: &Named, end: Sequence) -> Resul
     if let Some(rolled_back) = stored::sealed(&state, next, end) {
         return group.save_snapshot(end, &rolled_back);
     }
-    // `sealed` rolls back every state that is ahead of `end`, unless it can't decode that state. In that
-    // case, keep the bytes, and roll back only the sequence that is saved with them.
+    // `sealed` has returned `None`, so the state either needs no change or can't be decoded. A state that is
+    // ahead of `end` always needs a change, so it is undecodable. Keep its bytes, and roll back only the
+    // sequence that is saved with them.
     if next > end {
         group.save_snapshot(end, &state)?;
     }

@@ -1,4 +1,8 @@
 //! Finds damage in a consumer's files, and replaces them with those of another replica.
+//!
+//! A consumer's directory has these files. `position` holds two copies of its position, which are written in
+//! turn. `outcomes` lists the events that it has rejected or dead-lettered. Its saved state is in `snapshot`,
+//! or, if it is saved often, in the two files `SLOTS`, which are written in turn too.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -8,7 +12,8 @@ use super::layout::{OUTCOMES, POSITION, SLOTS, SNAPSHOT, check_name, remove_dire
 use super::{outcome, record, slots};
 use crate::{Damage, Error, files};
 
-/// The order in which a running consumer's files can be read: each covers what the earlier ones do.
+/// The order in which a running consumer's files are read. It is the reverse of the order in which they are
+/// saved, so the position that is read covers the state, and the outcomes cover that position.
 const FILES: [&str; 5] = [SNAPSHOT, SLOTS[0], SLOTS[1], POSITION, OUTCOMES];
 
 /// What is wrong with a consumer's small files.
@@ -18,7 +23,8 @@ pub(super) enum Flaw {
     Torn(PathBuf),
     /// The position or the outcomes can't be trusted.
     Lost(Error),
-    /// The state is reported when it is loaded.
+    /// The saved state is missing or damaged. That doesn't fail the opening of the stream, only the loading
+    /// of the state.
     State(Error),
 }
 
@@ -87,6 +93,7 @@ impl ConsumerFiles {
         let directory = consumer_directory(directory, consumer)?;
         let found = Self::read_some(&directory, &FILES)?;
         let snapshot = directory.join(SNAPSHOT);
+        // Verify the snapshot's checksum here, because `find_flaw` doesn't look at its contents.
         if let Some(bytes) = found.get(SNAPSHOT) {
             files::check(&snapshot, bytes)?;
         }
@@ -106,8 +113,9 @@ impl ConsumerFiles {
         let directory = consumer_directory(directory, consumer)?;
         // Without a position file, the other replica has no such consumer.
         let Some(position) = self.get(POSITION) else { return remove_directory(&directory) };
-        // Outcomes without a position count as damage. The position is therefore removed early and written
-        // last, so that an interruption in between is noticed.
+        // A consumer that has the file of outcomes but no position counts as damaged. So write the outcomes
+        // first, even if there are none, then remove the position, and write it last. An interruption in
+        // between is then noticed.
         write_file(&directory.join(OUTCOMES), self.get(OUTCOMES).unwrap_or_default())?;
         remove_file(&directory.join(POSITION))?;
         self.write_state(&directory)?;
@@ -116,8 +124,8 @@ impl ConsumerFiles {
 
     /// Replaces the files of the saved state in a consumer's directory, and removes those that `self` lacks.
     fn write_state(&self, directory: &Path) -> Result<(), Error> {
-        // A witness file records that a snapshot was written. Remove it first, or a snapshot that is removed
-        // below would count as lost.
+        // A witness file records that a snapshot was written, so that a missing snapshot is noticed. Remove
+        // it first, because the loop below may remove the snapshot on purpose.
         files::remove_witness(&directory.join(SNAPSHOT)).map_err(Error::io("change", directory))?;
         for name in [SNAPSHOT, SLOTS[0], SLOTS[1]] {
             let path = directory.join(name);
@@ -163,11 +171,13 @@ impl ConsumerFiles {
         if let Some(flaw) = self.find_flaw_in_slots(directory) {
             return Some(flaw);
         }
+        // Finally, check that neither of the two copies in the file `position` has become unreadable.
         if record::lacks_record(position) { Some(Flaw::Torn(directory.join(POSITION))) } else { None }
     }
 
-    /// Checks that the file of the outcomes exists and is readable up to the last outcome that the file
-    /// `position` names, if it names one.
+    /// `position` is the contents of the position's file, which also names the last event before the position
+    /// that has an outcome. If there is such an event, this checks that the file `outcomes` exists, and is
+    /// readable up to that event. Later records aren't checked, because a crash may have torn them.
     fn find_flaw_in_outcomes(&self, directory: &Path, position: &[u8]) -> Option<Flaw> {
         let last_outcome = record::last_outcome(position)?;
         let reason = match self.get(OUTCOMES) {
@@ -193,7 +203,8 @@ impl ConsumerFiles {
     }
 }
 
-/// Returns the flaw for the file `name`, which a consumer's directory has lost in whole or in part.
+/// Returns the flaw for the file `name`, which a consumer's directory has lost in whole or in part. The
+/// error's `witness` is what the operator must delete to go on without the file: here, the whole directory.
 fn lost(directory: &Path, name: &str, reason: &'static str) -> Flaw {
     Flaw::Lost(Error::Lost { path: directory.join(name), reason, witness: directory.to_owned() })
 }
@@ -214,7 +225,8 @@ fn consumer_directory(stream: &Path, consumer: &str) -> Result<PathBuf, Error> {
     check_name(consumer).map(|()| stream.join("consumers").join(consumer))
 }
 
-/// Checks all files but the snapshot, which may be large.
+/// Returns the first flaw of the files in a consumer's directory. This doesn't read the file `snapshot`, the
+/// first in `FILES`, because it may be large.
 pub(super) fn inspect(directory: &Path) -> Result<Option<Flaw>, Error> {
     Ok(ConsumerFiles::read_some(directory, &FILES[1..])?.find_flaw(directory))
 }

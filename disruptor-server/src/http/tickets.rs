@@ -1,4 +1,7 @@
 //! Issues tickets. The guard verifies them.
+//!
+//! A *ticket* is a signed text that stands in for a token, for a limited time and one purpose. A *user's
+//! ticket* also names an end user, its `subject`. A `Grant` is a token with what it may do.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -71,6 +74,8 @@ pub(super) async fn create_ticket(
         );
     }
     let ttl_seconds = checked_ttl_seconds(&query)?;
+    // Choose the token for which the ticket is signed. A user's ticket needs one that may issue such tickets.
+    // Any other ticket uses the request's token, which is `None` on a server without tokens.
     let grant = match &query.subject {
         Some(subject) => Some(issuer(access, subject)?),
         None => access.grant,
@@ -98,7 +103,8 @@ fn checked_ttl_seconds(query: &TicketQuery) -> Result<u64, ApiError> {
     Ok(ttl_seconds)
 }
 
-/// Checks that a pipeline that isn't replicated is open and, for a user's ticket, that it is a service.
+/// Fails if the pipeline isn't open, or if the query asks for a user's ticket and the pipeline isn't a
+/// service. A replicated pipeline always passes.
 fn check_pipeline(app: &Shared, pipeline: &str, query: &TicketQuery) -> Result<(), ApiError> {
     // A replica is closed for a moment during a failover, which is when browsers need new tickets.
     if is_replicated(app, pipeline) {
@@ -119,17 +125,21 @@ async fn sign_ticket(
     query: TicketQuery,
     expiry: u64,
 ) -> Result<String, ApiError> {
-    // A user's ticket is signed for the whole service, which includes connecting.
+    // A user's ticket is always signed for the pipeline's plain name, even with `connect`. It covers the
+    // whole service, which includes connecting.
     let only_connects = query.connect == Some(true) && query.subject.is_none();
     let purpose = ticket_purpose(pipeline, only_connects);
     let issue = move || app.settings().ticket_keys.issue(&grant, &purpose, query.subject.as_deref(), expiry);
+    // This may block, because the first ticket can write the signing secret to the disk.
     let issued = blocking(issue).await?;
     issued.map_err(|error| ApiError::later(format!("cannot store the secret that signs tickets: {error}")))
 }
 
-/// Returns the token that signs a user's ticket. A server without tokens signs these too, so that a service can
-/// tell its users apart during development.
+/// Returns the token that signs a user's ticket. Fails if that token may not issue such tickets, or if
+/// `subject`, the user's name, is invalid.
 fn issuer(access: Access, subject: &str) -> Result<Arc<Grant>, ApiError> {
+    // A server without tokens uses `Grant::open`, which allows everything. It signs these tickets too, so
+    // that a service can tell its users apart during development.
     let grant = access.grant.unwrap_or_else(|| Arc::new(Grant::open()));
     if !grant.is_issuer() {
         let detail = format!("the token of `{}` may not create tickets for users", grant.name);

@@ -54,13 +54,15 @@ impl Progress {
     }
 
     /// Forbids further writes to the pipeline's directory through `unless_fenced`. If such a write is in
-    /// progress, this waits for it.
+    /// progress, this waits for it. A stopping pipeline calls this, because it waits only briefly for the
+    /// input's thread, which may therefore outlive it.
     pub(super) fn fence(&self) {
         *lock(&self.is_fenced) = true;
     }
 
     /// Runs a write to the pipeline's directory, unless the input is [fenced](Self::fence).
     pub(super) fn unless_fenced(&self, write: impl FnOnce() -> Result<(), Stop>) -> Result<(), Stop> {
+        // The lock stays held during `write`, so that `fence` waits for the write to end.
         let is_fenced = lock(&self.is_fenced);
         if *is_fenced { Err(Stop::Asked) } else { write() }
     }
@@ -84,7 +86,8 @@ impl Progress {
         shown.last_error = Some(reason);
     }
 
-    /// Replaces the list of files that can't be read.
+    /// Replaces the list of files that can't be read. The first problem that wasn't listed before also
+    /// becomes the last error.
     pub(super) fn set_problems(&self, problems: Vec<String>) {
         let mut shown = self.shown();
         if let Some(new) = problems.iter().find(|problem| !shown.problems.contains(problem)) {
@@ -98,7 +101,8 @@ impl Progress {
         self.shown().last_error = Some(error);
     }
 
-    /// Records an error that blocks the input until it is fixed.
+    /// Shows the input as waiting, because of an error that blocks it until it is fixed. This only changes
+    /// the status, and returns at once.
     pub(super) fn wait(&self, error: String) {
         let mut shown = self.shown();
         shown.state = InputState::Waiting;
@@ -116,6 +120,7 @@ impl Progress {
         shown.last_error = Some(error);
     }
 
+    /// Shows that the input has ended without an error. Its thread may still run until `finish`.
     pub(super) fn end(&self) {
         self.shown().state = InputState::Ended;
     }
@@ -191,6 +196,8 @@ pub(super) struct Feed {
 }
 
 impl Feed {
+    /// `ring_size` is the number of events that the stream's queue holds. A batch takes at most a quarter of
+    /// it.
     pub(super) fn new(inlet: Inlet, ring_size: usize, progress: Arc<Progress>) -> Self {
         Self { inlet, max_batch_events: (ring_size / 4).max(1), next: 0, progress }
     }
@@ -213,7 +220,8 @@ impl Feed {
         for batch in events.parts(self.max_batch_events) {
             let event_ids = ids.map(|ids| ids.of_next(batch.len())).unwrap_or_default();
             match self.send(batch, &event_ids)? {
-                // One event caused the rejection, so retry the events individually.
+                // One bad event makes the pipeline refuse the whole batch. Send the events one by one to find
+                // it.
                 Outcome::Refused(_) if batch.len() > 1 => {
                     self.send_singly(batch, &event_ids, skips_errors, &mut outcomes)?;
                 }
@@ -239,6 +247,7 @@ impl Feed {
         outcomes: &mut Vec<Outcome>,
     ) -> Result<(), Stop> {
         for (index, event) in batch.singles().enumerate() {
+            // `send` takes a slice of ids: here one id, or none if `ids` is empty.
             let own_id: &[String] = ids.get(index..=index).unwrap_or_default();
             outcomes.push(self.send(event, own_id)?);
             if ends_with_rejection(outcomes) && !skips_errors {
@@ -248,8 +257,9 @@ impl Feed {
         Ok(())
     }
 
-    /// Publishes a part, and retries until the pipeline accepts it or refuses it for good. `ids` has one id
-    /// for each event, or is empty.
+    /// Publishes some events as one batch, and retries until the pipeline accepts them or refuses them for
+    /// good. `ids` has one id for each event, or is empty. Fails only if the pipeline is closed, or the input
+    /// is told to stop.
     fn send(&mut self, part: Part<'_>, ids: &[String]) -> Result<Outcome, Stop> {
         loop {
             let messages = messages(part).enumerate().map(|(index, message)| match ids.get(index) {

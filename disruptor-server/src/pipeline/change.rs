@@ -1,8 +1,9 @@
 //! Handles the backlogs of existing stages when a pipeline's definition changes.
 //!
-//! A removed stage may lose its consumer only once the new definition is stored. But then that definition no
-//! longer tells the stage's consumer from any other. So a copy of the old one stays until the consumers are
-//! gone, and every opening of the pipeline looks for it.
+//! Each stage has a named consumer. The consumer of a removed stage may be deleted only after the new
+//! definition is stored. But the new definition doesn't name that stage, so after a crash, its consumer would
+//! look like any other. A copy of the old definition is therefore kept until those consumers are gone, and
+//! every opening of the pipeline looks for that copy.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -33,7 +34,8 @@ pub(crate) fn replace_definition(
 }
 
 /// Removes the consumers of the stages that `new` no longer has, and then the stored copy of the old
-/// definition. A failure is only logged.
+/// definition. `before` is the definition that `new` has just replaced, if any, and `flow` is the order of
+/// the stages in `new`. A failure is only logged.
 pub(super) fn finish(
     directory: &Path,
     stream: &Stream,
@@ -65,10 +67,10 @@ fn old_definitions(directory: &Path, before: Option<Definition>, new: &Definitio
     definitions
 }
 
-/// Returns the names of the definition's stages, without the built-in ones, whose consumers a change never
-/// removes.
+/// Returns the names of the definition's stages. The built-in stages `journal` and `replicate` are left out,
+/// because a change never removes their consumers.
 fn stage_names(definition: &Definition) -> BTreeSet<String> {
-    // Keep all defined stages, because a local pipeline may define its own stage named `replicate`.
+    // Don't filter these names: a local pipeline may define a stage of its own named `replicate`.
     let defined = definition.stages.keys().cloned();
     // Take the names from the flow as well, because custom stages appear only there.
     let flow = definition.flow.as_deref();
@@ -104,6 +106,8 @@ fn apply(stream: &Stream, old: &Definition, new: &Definition, flow: &Flow) -> Re
 /// Removes what the stream keeps for a stage that is gone, and warns if that discards a backlog.
 fn remove_stage(stream: &Stream, pipeline: &str, consumer: &ConsumerInfo) -> Result<(), Error> {
     let name = consumer.name.as_str();
+    // A stage that routes events has a note of what its targets have already received. Clear it, so that a
+    // later stage with the same name starts from scratch.
     crate::stages::forget_routed(stream, name)?;
     // Remove the stage's consumer. Otherwise retention would keep its unhandled events forever.
     stream.remove_consumer(name)?;

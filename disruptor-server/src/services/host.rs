@@ -1,4 +1,7 @@
 //! Runs a service while its log and its outputs are both open.
+//!
+//! These are two pipelines, and each holds a `Link` to the service while it is open. The service is
+//! *attached* while it runs on their streams. The `Backend` is the service itself, without its types.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -30,11 +33,13 @@ pub(crate) struct ServiceHost {
     connections: Arc<()>,
 }
 
-/// How the checks that this server still leads have gone. All connections with heartbeats share them.
+/// The state of the checks in which a majority confirms that this server still leads. All connections with
+/// heartbeats share these checks.
 #[derive(Debug, Default)]
 pub(crate) struct LeaderCheck {
     pub(crate) is_running: bool,
-    /// How long the connections may be silent, once there has been one.
+    /// How long a connection may be silent, from which the timing of the checks is derived. It is `None`
+    /// until a connection has asked for a check.
     pub(crate) silence: Option<Duration>,
     pub(crate) began: Option<Instant>,
     /// When the first check since the last success began.
@@ -102,12 +107,16 @@ impl ServiceHost {
     }
 
     pub(super) fn connections(&self) -> usize {
+        // Every clone but the host's own belongs to a connection.
         Arc::strong_count(&self.connections) - 1
     }
 
     /// Adjusts the options of the outputs stream, and chooses its first sequence in case it is new.
     pub(crate) fn outputs_options(&self, options: Options) -> Options {
+        // This option is meant for streams whose syncs no caller waits for, and replies don't wait for the
+        // outputs.
         let options = options.fallocate_in_bulk();
+        // In a cluster, the leader decides on retention, so that all servers keep the same outputs.
         let options = if self.replica.is_clustered() { options.share_retention() } else { options };
         match self.choose_first_output() {
             Some(first) => options.first_sequence(first),
@@ -115,15 +124,17 @@ impl ServiceHost {
         }
     }
 
-    /// Returns the sequence at which a new outputs stream begins. The cluster's choice comes first. Without
-    /// one, the result is `None` if the log isn't open, or the outputs stream exists already.
+    /// Returns the sequence at which a new outputs stream begins: the one that the cluster has set with
+    /// `set_first_output`, or else one from the log's snapshot. In the second case, it returns `None` if the
+    /// log isn't open, or if the outputs stream exists already.
     fn choose_first_output(&self) -> Option<Sequence> {
         let chosen_by_cluster = lock(&self.streams).first_output;
         if chosen_by_cluster.is_some() {
             return chosen_by_cluster;
         }
         let log = lock(&self.streams).log.clone()?;
-        // The next step reads a whole snapshot, so avoid it for an existing stream.
+        // An existing stream needs no first sequence. Return early, because `first_output` below reads a
+        // whole snapshot.
         if self.has_outputs_beside(&log) {
             return None;
         }
@@ -139,8 +150,9 @@ impl ServiceHost {
         data.join(outputs_name(&self.name)).join("stream").exists()
     }
 
-    /// Gives the service the stream of one of its pipelines. Once the service has both streams, it starts to
-    /// recover.
+    /// Gives the service the stream of one of its two pipelines. `definition` tells whether that is the log
+    /// or the outputs. Once the service has both streams, it starts to recover. Dropping the result takes the
+    /// stream away again.
     pub(crate) fn link(
         self: &Arc<Self>,
         definition: &Definition,
@@ -153,6 +165,7 @@ impl ServiceHost {
             self.link_log(&mut streams, definition, stream, isolation);
         } else {
             streams.outputs = Some(stream);
+            // The stream exists, so the sequence that was chosen for its creation has served its purpose.
             streams.first_output = None;
         }
         self.attach(&streams);
@@ -172,9 +185,12 @@ impl ServiceHost {
         drop(stream.latencies());
         streams.log = Some(stream);
         let is_local = !definition.is_replicated();
-        // A log is unconverted if it must be replicated, but is still local. The service then refuses calls.
+        // A log is unconverted if it must be replicated, but is still local. The service then refuses calls,
+        // because the cluster may have another log under the same name.
         self.replica.set_unconverted(self.replica.needs_replication() && is_local);
         if let Some(isolation) = isolation {
+            // The service reports each run of a handler to this, so that the server can tell which input has
+            // crashed the process.
             self.backend.isolate(isolation);
         }
         streams.log_state = if is_local { LogState::Usable } else { LogState::Restoring };
@@ -240,7 +256,8 @@ impl Link {
     }
 
     /// Lets the service accept calls, because this server may write to the log. Does nothing for the link of
-    /// the outputs, for a released link, or while the log still waits to be replicated.
+    /// the outputs, for a released link, or while the log is *unconverted*: still local, although it must be
+    /// replicated.
     pub(crate) fn lead(&self) {
         let mut streams = lock(&self.host.streams);
         if streams.leads {
@@ -266,6 +283,7 @@ impl Link {
         if self.is_released.swap(true, Ordering::Relaxed) {
             return;
         }
+        // In a cluster, the stages of the outputs may not run here until the cluster allows that again.
         self.host.replica.set_runs_stages(false);
         if streams.both().is_some() {
             self.host.backend.detach();
@@ -273,6 +291,7 @@ impl Link {
         if self.is_log {
             streams.log = None;
             streams.leads = false;
+            // This is the initial state. `link_log` sets the real one when the log is opened again.
             streams.log_state = LogState::Restoring;
         } else {
             streams.outputs = None;

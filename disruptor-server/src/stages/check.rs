@@ -32,13 +32,15 @@ impl<'a> Check<'a> {
         self.problems.push(Problem::new(text).at(pointer).help(help).code(Code::NotAllowed));
     }
 
-    /// Returns what the operator allows, or `None` in a dry run, where everything is allowed.
+    /// Returns what the operator allows. Returns `None` in a dry run, whose stages have no side effects, and
+    /// so need no permissions.
     pub(super) fn permissions(&self) -> Option<&'a Permissions> {
         if self.environment.is_dry_run { None } else { Some(&self.environment.permissions) }
     }
 
-    /// Rejects secrets that are only the placeholder. This happens when a definition is read from a server
-    /// and sent back unchanged.
+    /// Rejects each secret whose value is the placeholder `***`, which servers show instead of secrets. That
+    /// happens when a definition is read from a server and sent back unchanged. Each secret comes with its
+    /// JSON pointer.
     pub(super) fn secrets(&mut self, secrets: &[(String, &Secret)]) {
         for (pointer, _) in secrets.iter().filter(|(_, secret)| secret.reveal() == Secret::HIDDEN) {
             let problem = Problem::new("this secret is missing").at(pointer).code(Code::MissingSecret);
@@ -76,7 +78,8 @@ impl<'a> Check<'a> {
         }
     }
 
-    /// Compiles a jq filter, or reports its errors.
+    /// Compiles the jq program `text`, as a map if `is_map` is set, and otherwise as a filter. If it is
+    /// invalid, this reports its errors at `pointer`, and returns `None`.
     pub(super) fn filter(&mut self, pointer: &str, text: &str, is_map: bool) -> Option<PureStage> {
         match PureStage::compile(self.name, text, is_map) {
             Ok(compiled) => Some(compiled),

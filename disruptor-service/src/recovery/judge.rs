@@ -1,4 +1,13 @@
 //! Decides whether a build can run on the stored data, and from which snapshot. It does no I/O.
+//!
+//! A *declared* stage (`StageInfo`) is one of this build, and a *stored* stage (`Stage`) is one in a
+//! manifest. A declared stage *continues* a stored one if they are the same stage, perhaps renamed. The
+//! `Survey` is what was read from the stored data. A *run* is one life of the service, from a recovery to a
+//! failure or a stop. `new_stage`, `removed_stage`, `renamed_stage`, `reshard` and `ignore_snapshots` are
+//! settings of the service's builder.
+//!
+//! The manifest records the sequence at which each change took effect. A new change gets `UNRECORDED`, which
+//! lies after every entry, until a leader replaces it with the end of the log.
 
 use disruptor_journal::Sequence;
 
@@ -14,7 +23,8 @@ use crate::stored::cursor::check_version;
 use crate::stored::effect_names::{EFFECT_PREFIX, position_name};
 use crate::stored::manifest::{Manifest, Stage, UNRECORDED};
 
-/// Returns how this build starts on the surveyed data, or why it must not.
+/// Returns how this build starts on the surveyed data, or why it must not. `stages` are the build's stages,
+/// and `leads` says whether this replica is the leader.
 pub(crate) fn judge(
     stages: &[StageInfo],
     config: &Config,
@@ -22,6 +32,8 @@ pub(crate) fn judge(
     leads: bool,
 ) -> Result<Plan, Failure> {
     let chosen = take_snapshot(&mut survey, config)?;
+    // The new manifest starts as the stored one without its stages, which `replace_stages` fills in. Only a
+    // leader can rely on an empty log, because a standby may just not have received the entries yet.
     let mut draft = Draft {
         config,
         survey: &survey,
@@ -36,7 +48,9 @@ pub(crate) fn judge(
     draft.outdate_snapshots();
     // Only a leader knows how far the effects have got, and where the log ends.
     if leads {
+        // Fail if this build drops an effect that still has calls to handle.
         pending_effect(&survey.manifest, &draft.manifest, &survey.pending_effects, config)?;
+        // The changes that are still `UNRECORDED` take effect at the end of the log.
         draft.manifest = draft.manifest.recorded_at(survey.log.end);
     }
     draft.count_generation();
@@ -57,20 +71,22 @@ struct Draft<'a> {
     /// True if a leader has an empty log, so that nothing depends on the stored stages.
     is_empty: bool,
     manifest: Manifest,
+    /// The stages whose saved states must be divided among other workers.
     resharded: Vec<String>,
     /// True if the states are computed anew from the whole log.
     rebuilds: bool,
 }
 
 impl Draft<'_> {
-    /// Fills the manifest with this build's stateful stages and effects, and retires the stored stages that
-    /// none of them continues.
+    /// Fills the manifest with this build's stateful stages and effects, and records which stored stages the
+    /// build has removed. Fails if the build can't start with these changes.
     fn replace_stages(&mut self, stages: &[StageInfo]) -> Result<(), Failure> {
         let survey = self.survey;
         let declared: Vec<_> = stages.iter().filter(|info| info.kind != StageKind::Plain).collect();
         let Matches { continued, vanished } =
             match_stages(&declared, &survey.manifest, self.config, self.is_empty)?;
         self.retire(&vanished);
+        // Fail if the replay would lose messages that a removed stage has sent to other services.
         check_messages(&self.manifest, self.chosen)?;
         for (info, stored) in declared.iter().zip(continued) {
             self.add_stage(info, stored)?;
@@ -82,7 +98,7 @@ impl Draft<'_> {
     /// of the log, until a leader fills in that sequence.
     fn retire(&mut self, vanished: &[&Stage]) {
         for stage in vanished.iter().filter(|stage| !stage.is_effect) {
-            // The stage's id is never used again.
+            // Older snapshots may hold a state under this id, so no other stage may ever get it.
             self.manifest.retired.push(stage.id.clone());
             // Without the stage, a replay can't reproduce the results of the entries so far.
             self.manifest.replays_from = UNRECORDED;
@@ -131,23 +147,26 @@ impl Draft<'_> {
         Ok(Stage { id, ..Stage::new(info.name, is_effect, first) })
     }
 
-    /// Plans that a new stage gets its state from the whole log. Fails if the run starts from a snapshot.
+    /// Plans that a new stage gets its state from a replay of the whole log. Fails if a snapshot was chosen,
+    /// because the replay would then begin after that snapshot, which has no state for the stage.
     fn require_whole_log(&mut self, info: &StageInfo) -> Result<(), Failure> {
         if let Some(chosen) = self.chosen {
             let reason = "the stored data has no such stage; `new_stage` lets a new stage start \
                           empty, and `renamed_stage` keeps the state of a renamed stage";
             return Err(unloadable(info, &chosen.snapshot, reason));
         }
-        // Data without a manifest or a snapshot doesn't name its stages. The stage may then have existed all
-        // along, so the replay doesn't count as a rebuild.
+        // The existing snapshots lack the new stage, so the replay counts as a rebuild, which outdates them.
+        // The exception is data with neither a manifest nor a snapshot. It doesn't name its stages, so the
+        // stage may have existed all along.
         if self.survey.knows_stages {
             self.rebuilds = true;
         }
         Ok(())
     }
 
-    /// Records a change of the stage's workers, if there is one. Adds the stage to `resharded` if its states
-    /// in the chosen snapshot must move to other workers, or fails if this build can't start from them.
+    /// Handles a build that divides the stage's calls among its workers differently than before, for example
+    /// among more workers. Records that change, and adds the stage to `resharded` if its states in the chosen
+    /// snapshot must move to other workers. Fails if this build can't start from those states.
     fn change_workers(&mut self, stage: &mut Stage, info: &StageInfo) -> Result<(), Failure> {
         let change = self.record_layout_change(stage, info);
         let Some(chosen) = self.chosen else { return Ok(()) };
@@ -178,7 +197,8 @@ impl Draft<'_> {
         Some(change)
     }
 
-    /// Records in the manifest what no longer holds for the earlier snapshots.
+    /// Records in the manifest what is no longer valid in the snapshots so far: their states, or only their
+    /// hashes, which the replicas compare to detect a divergence.
     fn outdate_snapshots(&mut self) {
         if self.rebuilds {
             // Both their states and their hashes are outdated.
@@ -200,11 +220,12 @@ impl Draft<'_> {
         kept_ids.ne(old_ids)
     }
 
-    /// Increases the manifest's generation if this plan changes anything.
+    /// Increases the manifest's generation, which counts its changes, if this plan changes anything. For a
+    /// rebuild, this also records the new generation in `rebuilt_in`.
     fn count_generation(&mut self) {
         let has_changed = self.manifest != self.survey.manifest;
-        // A rebuild always counts. Only the generation tells its snapshot from that of an earlier rebuild at
-        // the same sequence.
+        // A rebuild counts even if the manifest is otherwise the same. Two rebuilds at the same sequence each
+        // write a snapshot, and only the generation tells which is newer.
         if has_changed || self.rebuilds {
             self.manifest.generation += 1;
         }
@@ -223,6 +244,7 @@ impl Draft<'_> {
             return true;
         }
         let old = &self.survey.manifest;
+        // Generation 0 stands for data that was stored without a manifest.
         let has_stored_manifest = old.generation > 0;
         // Each snapshot has a spare copy of the manifest, in case the stored one gets damaged. Changed stages
         // need a new copy.
@@ -259,11 +281,14 @@ fn judge_types(manifest: &mut Manifest, config: &Config, is_empty: bool) -> Resu
     }
     let Manifest { stages, schemas, .. } = manifest;
     let key_of = |part: &str| schema_key(part, stages.as_slice());
+    // With `JudgedByData`, a build may go back to an earlier type. Its recovery then stops only if it meets a
+    // value that it can't read.
     let admitted = schemas.admit(&config.contract, key_of, Rollback::JudgedByData);
     admitted.map_err(|reason| Failure::new(FailureKind::Settings, reason))
 }
 
-/// Removes the schemas of the states of removed stages, or with `ignore_snapshots`, those of all states.
+/// Removes the schemas of the saved states that this build won't load: those of removed stages, or with
+/// `ignore_snapshots`, all of them.
 fn forget_schemas_of_unloaded_states(manifest: &mut Manifest, config: &Config) {
     let Manifest { stages, schemas, .. } = manifest;
     let is_loaded = |id: &str| !config.ignores_snapshots && stages.iter().any(|stage| stage.id == id);
@@ -285,8 +310,9 @@ fn schema_key(part: &str, stages: &[Stage]) -> String {
     part.to_owned()
 }
 
-/// Takes the snapshot from which the run starts out of the survey. Returns `None` if the run replays the
-/// whole log. Fails if the snapshot has a later version than this build.
+/// Chooses the snapshot from which the run starts, removes it from `survey.snapshots`, and returns it.
+/// Returns `None` if the run replays the whole log. Fails if the log had been upgraded to a later version
+/// than this build's by the time of that snapshot.
 fn take_snapshot(survey: &mut Survey, config: &Config) -> Result<Option<Candidate>, Failure> {
     let Some(index) = choose_snapshot(survey, config)? else { return Ok(None) };
     let chosen = survey.snapshots.swap_remove(index);
@@ -303,12 +329,15 @@ fn choose_snapshot(survey: &Survey, config: &Config) -> Result<Option<usize>, Fa
         check_log_is_complete(survey)?;
         return Ok(None);
     };
+    // A run doesn't produce the outputs from before its snapshot again, so the output stream must already
+    // have them. `written` is `None` if the run writes no outputs.
     let has_its_outputs = |it: &Snapshot| survey.written.is_none_or(|written| written.includes(it.produced));
     if let Some((index, _)) = usable.iter().find(|(_, it)| has_its_outputs(it)) {
         return Ok(Some(*index));
     }
     // Every usable snapshot is ahead of the stored outputs, so only a replay of the whole log can fill the
-    // gap. But a replay doesn't lead to the current states if `reshard` has moved any.
+    // gap. But a replay doesn't lead to the current states if `reshard` has ever moved states to other
+    // workers. `moved_at` is 0 if it never has.
     let has_moved_states = survey.manifest.moved_at() != 0;
     let has_whole_log = survey.log.start == 0;
     if has_whole_log && !has_moved_states {
@@ -329,7 +358,8 @@ fn is_usable(snapshot: &Snapshot, survey: &Survey, config: &Config) -> bool {
     // Despite its name, `age` is smaller for an older snapshot.
     let predates_rebuild = snapshot.age() < last_rebuild;
     let is_log_shortened = log.start > 0;
-    // Such a snapshot is outdated, but without the whole log it is better than none.
+    // A snapshot from before the last rebuild of the states is outdated. But if retention has removed the
+    // log's beginning, a full replay is impossible, and such a snapshot is better than none.
     !predates_rebuild || is_log_shortened
 }
 
@@ -346,12 +376,14 @@ fn check_log_is_complete(survey: &Survey) -> Result<(), Failure> {
 struct Matches<'a> {
     /// For each declared stage, the stored stage that it continues.
     continued: Vec<Option<&'a Stage>>,
-    /// The stored stages that none continues.
+    /// The stored stages that no declared stage continues. It starts with all of them, and each match removes
+    /// one.
     vanished: Vec<&'a Stage>,
 }
 
 impl Matches<'_> {
-    /// Pairs the declared and the stored stages that are still unmatched, by one rule.
+    /// Gives each declared stage that has no match yet the first unmatched stored stage that `is_pair`
+    /// accepts, and removes that stage from `vanished`.
     fn pair(&mut self, declared: &[&StageInfo], is_pair: impl Fn(&Stage, &StageInfo) -> bool) {
         for (&info, continued) in declared.iter().zip(&mut self.continued) {
             if continued.is_none() {
@@ -361,8 +393,9 @@ impl Matches<'_> {
         }
     }
 
-    /// Fails if a stage is lost: it is stateful, and has vanished without `removed_stage`. With
-    /// `ignore_snapshots`, the stage counts as removed or renamed instead, unless that is ambiguous.
+    /// Deals with the *lost* stages: stateful stored stages that this build lacks, although `removed_stage`
+    /// doesn't name them. A lost stage is a failure. With `ignore_snapshots`, it counts as removed or renamed
+    /// instead, and is a failure only if a rename is ambiguous.
     fn settle_lost(&mut self, declared: &[&StageInfo], config: &Config) -> Result<(), Failure> {
         let is_lost = |stage: &Stage| !stage.is_effect && !config.removed_stages.contains(&stage.name);
         let Some(lost_index) = self.vanished.iter().position(|&stage| is_lost(stage)) else { return Ok(()) };
@@ -371,7 +404,8 @@ impl Matches<'_> {
         if !config.ignores_snapshots {
             return Err(lost_stage(lost, &successors, declared));
         }
-        // `ignore_snapshots` gives up all saved states, so a rename matters only for the random seed.
+        // `ignore_snapshots` gives up all saved states. A rename still matters, because a renamed stage keeps
+        // its id, which seeds its random numbers.
         let is_only_loss = self.vanished.iter().filter(|&&stage| is_lost(stage)).count() == 1;
         match successors.as_slice() {
             // No added stage can be its successor, so the stage was removed.
@@ -414,8 +448,9 @@ fn may_continue(stored: &Stage, info: &StageInfo, config: &Config) -> bool {
     has_same_kind && !is_announced_as_new && !is_announced_as_removed
 }
 
-/// Returns the program's renames of stages that the stored manifest doesn't have yet. Fails if the old and
-/// the new name of a rename both belong to stored stages, unless the log `is_empty`.
+/// Returns the `renamed_stage` settings that haven't been applied to the stored manifest yet. Fails if one of
+/// them would give a stored stage the name of another stored stage. That is allowed only if the log
+/// `is_empty`.
 fn open_renames<'a>(
     old: &Manifest,
     config: &'a Config,
@@ -451,7 +486,7 @@ fn match_stages<'a>(
         renames.iter().any(|rename| rename.new == info.name && stage.is(&rename.old, info))
     });
     matches.pair(declared, |stage, info| stage.is(info.name, info));
-    // The build from before a rename needs no setting, so that it can be deployed again.
+    // A former name matches without a setting, so that the build from before a rename can be deployed again.
     matches.pair(declared, |stage, info| {
         may_continue(stage, info, config) && stage.former_names.iter().any(|former| former == info.name)
     });
@@ -468,7 +503,9 @@ fn unused_id(name: &str, old: &Manifest) -> String {
     ids.find(|id| !is_used(id)).expect("the numbers don't end")
 }
 
-/// Describes why this build would send calls to other workers than the stored stage did.
+/// Describes why this build would send calls to other workers than the stored stage did, or returns `None` if
+/// it wouldn't. `is_rerouted` says that the survey has found a recent call that this build sends to another
+/// worker.
 fn layout_change(stored: &Stage, info: &StageInfo, config: &Config, is_rerouted: bool) -> Option<String> {
     if let Some(workers) = stored.workers.filter(|workers| *workers != info.workers) {
         return Some(format!("the stored stage has {workers} workers, and this build has {}", info.workers));
@@ -480,6 +517,8 @@ fn layout_change(stored: &Stage, info: &StageInfo, config: &Config, is_rerouted:
     if is_rerouted {
         return Some("this build computes other shard keys for recent calls".to_owned());
     }
+    // Otherwise, compare the names of the shard keys, if both are known. `renamed_shard_key` declares that
+    // only the name has changed.
     let old = stored.shard_key.as_deref()?;
     let new = info.shard_key?;
     let is_renamed = config.renamed_shard_keys.iter().any(|it| it.stage == info.name && it.old == old);
@@ -566,7 +605,9 @@ fn check_reshard(
     if !has_reshard_setting {
         return Err(refusal("call `reshard` to move the state to the new workers"));
     }
-    // `next_change` is the first entry after the snapshot that can change a state.
+    // `next_change` is the first entry after the snapshot that can change a state. If it comes before the
+    // change of workers, the old workers have handled it, and a replay on the new workers can't reproduce its
+    // results.
     if chosen.next_change.is_some_and(|sequence| sequence < stage.resharded_at) {
         return Err(refusal(
             "the old workers have handled calls since their last snapshot, so start the old build and stop \
@@ -576,6 +617,7 @@ fn check_reshard(
     Ok(())
 }
 
+/// Returns the failure for a stage that can't start from this snapshot.
 fn unloadable(info: &StageInfo, snapshot: &Snapshot, reason: &str) -> Failure {
     Failure::new(FailureKind::Snapshot, reason).at(snapshot.cursor.next).in_stage(info.name)
 }

@@ -1,4 +1,9 @@
 //! Converts log entries to slots. The result depends only on the log and the operator's decisions.
+//!
+//! The *ports* are the data that this thread shares with the stages and the collector. An *identity* is an
+//! entry's caller and session. It is stored in the ports, and a slot holds only its index. A *tick* is a slot
+//! that has no input, but still fires the timers that are due. A *skipped* entry is one that is on the
+//! service's list of skipped inputs.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -25,9 +30,11 @@ pub(crate) struct Sequencer<D: Declaration> {
     pub(crate) cursor: Cursor,
     /// See [`Manifest::strict_from`](crate::stored::manifest::Manifest::strict_from).
     pub(crate) strict_from: Sequence,
-    /// The entries that get [`Header::CHECKED`]: those that the leader names, and those whose outputs are
-    /// stored.
+    /// The entries whose outputs the leader has tested, as it tells the standbys. They get
+    /// [`Header::CHECKED`].
     pub(crate) checked: Range<Sequence>,
+    /// The entries below this sequence were handled before, as a stored output or a snapshot shows, or by the
+    /// live run. They get `Header::CHECKED` too.
     pub(crate) handled_below: Sequence,
     /// See [`History::has_later_input`](crate::stored::contract::History::has_later_input).
     pub(crate) has_later_input: bool,
@@ -51,8 +58,10 @@ pub(crate) struct Sequencer<D: Declaration> {
 }
 
 impl<D: Declaration> Sequencer<D> {
-    /// Creates a sequencer that continues at `cursor`. `continued` is what [`continued`](Self::continued)
-    /// returned at that cursor, and `skipped` has the sequences of the skipped inputs, in ascending order.
+    /// Creates a sequencer that continues at `cursor`. `continued` is the identity that the next call
+    /// inherits if it doesn't name its client, as [`continued`](Self::continued) returned it at that cursor.
+    /// `build` is the highest version that this build implements. `skipped` has the sequences of the skipped
+    /// inputs, in ascending order.
     pub(crate) fn new(
         cursor: Cursor,
         continued: Identity,
@@ -60,6 +69,7 @@ impl<D: Declaration> Sequencer<D> {
         skipped: Vec<Sequence>,
         ports: &Arc<Ports>,
     ) -> Self {
+        // The guard gets an empty stage name, which stands for the decoder of the inputs.
         let mut sequencer = Self {
             cursor,
             strict_from: UNRECORDED,
@@ -95,8 +105,10 @@ impl<D: Declaration> Sequencer<D> {
         Identity { event: None, ..self.latest.clone() }
     }
 
-    /// Shares an identity with the stages, unless it is empty or the same as the latest one. Returns the flag
-    /// for its slot: [`Header::IDENTIFIED`], or 0 for an empty identity.
+    /// Makes this identity the latest one, so that the slot can refer to it by `latest_index`. It is added to
+    /// the ports only if it differs from the previous one. Returns the flag for the slot:
+    /// [`Header::IDENTIFIED`], or 0 if there is neither a caller nor a session, in which case nothing
+    /// changes.
     #[inline(never)]
     fn identify(
         &mut self,
@@ -144,6 +156,7 @@ impl<D: Declaration> Sequencer<D> {
                 if self.sessions.contains_key(&client) {
                     return None;
                 }
+                // A session's id is the sequence of the entry that opened it.
                 let session = Session(sequence.cast_unsigned());
                 self.sessions.insert(client, session);
                 let change = Change::Open(client, caller.and_then(Caller::parse));
@@ -151,6 +164,7 @@ impl<D: Declaration> Sequencer<D> {
                 Some((session, SessionEvent::Opened(session)))
             }
             SessionEntry::Close { client, session, reason } => {
+                // Compare the session too: if the client has opened a newer one, that must stay open.
                 if self.sessions.get(&client) != Some(&session) {
                     return None;
                 }
@@ -166,19 +180,21 @@ impl<D: Declaration> Sequencer<D> {
         self.skipped.binary_search(&sequence).is_ok()
     }
 
-    /// Applies an entry of a channel, and returns the flags of its slot, or 0 if it needs none.
+    /// Applies an entry that updates a channel between two services, and isn't a message. Returns the flags
+    /// of its slot, or 0 if it needs none.
     #[inline(never)]
     fn change_channel(&self, entry: ChannelEntry<'_>) -> u32 {
         let channels = &self.ports.channels;
         match entry {
             ChannelEntry::Delivered { target, count, .. } => {
-                // This service is the sender. Its collector will remove these messages from the outbox.
+                // This service is the sender, and `target` has committed `count` of its messages. The flag
+                // makes the collector remove them from the outbox.
                 channels.queue_delivery(target, count);
                 Header::DELIVERY
             }
             ChannelEntry::Resume { sender, from, to } => {
-                // This service is the receiver of a halted channel. The channel's position moves, unless it
-                // has changed meanwhile.
+                // This service is the receiver of a halted channel. Move its position in the sender's
+                // messages to `to`, but only if that position is still `from`.
                 channels.move_inbox(sender, to, |position| position == from);
                 0
             }
@@ -192,7 +208,8 @@ impl<D: Declaration> Sequencer<D> {
         Header { sequence: next - 1, time, timer: 0, version, flags: 0 }
     }
 
-    /// Fills a slot with an entry. After an error, the slot's header is stale.
+    /// Applies the log's next entry, and fills a slot with it. After an error, the slot still has its
+    /// previous header.
     #[inline(always)]
     pub(crate) fn fill(
         &mut self,
@@ -203,8 +220,10 @@ impl<D: Declaration> Sequencer<D> {
         let entry = self.accept_message(entry);
         let content_flags = self.read(&mut slot.event, sequence, entry)?;
         self.cursor.next = sequence + 1;
+        // The time must never decrease from one slot to the next, even if this entry has an earlier one.
         self.cursor.time = self.cursor.time.max(time);
         let rule_flags = self.strict_flags(sequence) | self.checked_flag(sequence);
+        // This may change `latest_index`, so it must come before `timer_or_identity`, which reads that.
         let origin_flags = self.record_origin(entry);
         slot.header = Header {
             sequence,
@@ -226,8 +245,9 @@ impl<D: Declaration> Sequencer<D> {
         }
     }
 
-    /// Lets a message from another service pass only if it is the next one in its channel, whose position
-    /// then advances. Returns the entry, or a tick in place of a message that is out of turn.
+    /// Returns any entry unchanged, except for a message from another service that isn't the next one in its
+    /// channel. Such a message becomes a tick, so no handler gets it. A message that is the next one advances
+    /// the channel's position.
     #[inline(always)]
     fn accept_message<'a>(&self, entry: Entry<'a>) -> Entry<'a> {
         let Entry::Call { input, origin: Origin::Message(end), caller: Some(sender), .. } = entry else {
@@ -264,10 +284,13 @@ impl<D: Declaration> Sequencer<D> {
             }
             Entry::Session(change, caller) => self.change_session(sequence, change, caller),
             Entry::Received(pairs) => {
+                // Clients have acknowledged messages of their sessions. Each pair is a session and its
+                // acknowledgement. The flag makes the collector apply the queued change.
                 lock(&self.ports.sessions).queue(Change::Received(pairs.to_vec()));
                 Header::CHANGES_SESSIONS
             }
             Entry::Channel(entry) => self.change_channel(entry),
+            // These change nothing in the sequencer. Acting on them is left to the caller of `fill`.
             Entry::Hashes(_) | Entry::Snapshot | Entry::SnapshotHash(_) => 0,
         })
     }
@@ -279,8 +302,8 @@ impl<D: Declaration> Sequencer<D> {
             // In a replay, the call may land in a different slot, so no data from the slot's previous call
             // may remain.
             D::reset(event, &self.initial);
-            // After a rollback, the log may hold inputs of a later build, with fields that this one would
-            // drop. Only the replay can meet them, so a live replica needn't check.
+            // After a rollback to an older build, the log may hold inputs with fields that this build would
+            // drop. Only a replay can meet such inputs, so a live leader needn't check.
             let may_be_from_later_build = self.has_later_input && !self.ports.is_live.get();
             if may_be_from_later_build {
                 check_fields::<D>(input)?;
@@ -307,8 +330,9 @@ impl<D: Declaration> Sequencer<D> {
         }
     }
 
-    /// Returns `CHECKED` if the stages needn't test whether the entry's outputs can be decoded again. That is
-    /// so if the entry was handled before, or if the leader has tested its outputs.
+    /// Returns `CHECKED` if the stages needn't test that the entry's outputs can be decoded again, and
+    /// otherwise 0. The test is needless if the entry was handled before, or if the leader has tested its
+    /// outputs.
     #[inline(always)]
     fn checked_flag(&self, sequence: Sequence) -> u32 {
         let was_handled_before = sequence < self.handled_below;
@@ -316,14 +340,16 @@ impl<D: Declaration> Sequencer<D> {
         if is_checked { Header::CHECKED } else { 0 }
     }
 
-    /// Records who has made a call, and returns the flags that say so. Returns 0 if no flag applies.
+    /// Returns the flags that say where a call came from, or 0 if none applies. If the call has a caller or a
+    /// session, this also makes that the latest identity, to which the slot will refer.
     #[inline(always)]
     fn record_origin(&mut self, entry: Entry<'_>) -> u32 {
         match entry {
             Entry::Call { origin: Origin::Timer { .. }, .. } => Header::SCHEDULED,
             Entry::Call { origin: Origin::Connection(first_call), caller, .. } => {
-                // Of the calls that a client sends together, only the first names the client. The others
-                // inherit its identity, and `continued_flag` remembers whether it had one.
+                // Of the calls that a client sends together, only the first names the client, so `first_call`
+                // is `None` for the others. They inherit the first one's identity, and `continued_flag`
+                // remembers whether it had one.
                 if let Some(call) = first_call {
                     let session = self.sessions.get(&call.client).copied();
                     self.continued_flag = self.identify(caller, session, None);

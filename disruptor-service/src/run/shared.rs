@@ -1,4 +1,9 @@
 //! What a service's handles share with its threads. These values outlive a run.
+//!
+//! A *run* lasts from a recovery to a failure or a stop, and the *supervisor* is the thread that starts one
+//! run after the other. The *gate* admits calls to the log. The *ports* are the data that a run's stages
+//! share with the service's threads. A *marker* is a slot that passes through the ring without an entry in
+//! the log.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -96,7 +101,7 @@ pub(crate) struct RunHandle {
     pub(crate) stopper: Stopper,
     pub(crate) requests: Mutex<Requests>,
     pub(crate) watch: Mutex<Watch>,
-    /// For each effect. It is `None` unless the effect has work.
+    /// For each effect, since when it has been at its position. It is `None` unless the effect has work.
     pub(crate) stalls: Mutex<Vec<Option<Stall>>>,
 }
 
@@ -123,6 +128,7 @@ impl RunHandle {
     /// Changes the requests to the feeder, and interrupts its wait for the log.
     pub(crate) fn ask(&self, request: impl FnOnce(&mut Requests)) {
         request(&mut lock(&self.requests));
+        // Despite its name, this only interrupts the wait. The feeder ends if `Requests::stop` is set.
         self.stopper.stop();
     }
 
@@ -154,6 +160,7 @@ impl<D: Declaration> Shared<D> {
         self.gate.changed.notify(usize::MAX);
     }
 
+    /// Lets `add` record a command for the supervisor, and wakes the supervisor.
     pub(crate) fn command(&self, add: impl FnOnce(&mut Commands)) {
         add(&mut lock(&self.commands));
         self.signals.supervisor.wake();
@@ -202,8 +209,8 @@ impl<D: Declaration> Shared<D> {
         let current = lock(&self.current);
         match (current.status.phase, &current.run) {
             (Phase::Live, Some(run)) => Ok(Arc::clone(run)),
-            // A new leader must not answer queries until it has applied every call that the old leader
-            // answered.
+            // A standby that has just become the leader still has this phase. It must not answer queries
+            // until it is live, and so has applied every call that the old leader answered.
             (Phase::Standby, Some(run)) if !self.signals.leads.get() => Ok(Arc::clone(run)),
             (Phase::Detached, _) => Err(CallError::Closed),
             _ => Err(current.status.failure.clone().map_or(CallError::Recovering, CallError::Failed)),
@@ -233,6 +240,8 @@ impl<D: Declaration> Shared<D> {
 
     /// Returns the reason why the gate doesn't accept calls.
     pub(crate) fn refusal(&self) -> CallError {
+        // A detached or failed service refuses calls for the same reason as queries. Otherwise, it is a
+        // standby, is stopping, or is still recovering.
         match self.readable_run() {
             Err(error @ (CallError::Closed | CallError::Failed(_))) => error,
             _ if !self.signals.leads.get() => CallError::NotLeader,
@@ -241,12 +250,14 @@ impl<D: Declaration> Shared<D> {
         }
     }
 
-    /// On the supervisor's thread, waits until the log's notes are replicated. A standby that took over
-    /// without them would compute a different state. Returns false if the service is told to stop first.
+    /// On the supervisor's thread, waits until the log's notes, such as the manifest and the skipped inputs,
+    /// are replicated. A standby that took over without them would compute a different state. Returns false
+    /// if the service is told to stop first.
     #[must_use]
     pub(crate) fn wait_for_standbys(&self, log: &Stream) -> bool {
         while !log.wait_for_notes(NOTES_TIMEOUT) {
             if self.is_stopping() {
+                // This makes a later run wait again before it acts as the leader.
                 lock(&self.current).has_unreplicated_notes = true;
                 return false;
             }
@@ -256,7 +267,8 @@ impl<D: Declaration> Shared<D> {
         true
     }
 
-    /// Like [`wait`](Self::wait), for a condition.
+    /// Waits until `holds` returns true, or until the deadline. It is checked whenever the status or the
+    /// processed sequence changes.
     pub(crate) fn wait_until(&self, deadline: Instant, holds: impl Fn() -> bool) {
         self.wait(Some(deadline), || if holds() { Some(()) } else { None });
     }
@@ -269,6 +281,7 @@ impl<D: Declaration> Shared<D> {
         mut check: impl FnMut() -> Option<T>,
     ) -> Option<T> {
         loop {
+            // Listen before the check, so that a change between the check and the wait isn't missed.
             let listener = self.gate.changed.listen();
             if let Some(found) = check() {
                 return Some(found);
@@ -282,8 +295,8 @@ impl<D: Declaration> Shared<D> {
     }
 }
 
-/// Returns the time of each stage's handler. A stage keeps its time from `earlier` until this run has
-/// measured one, and is left out if it has neither.
+/// Returns how long each stage's handler takes for one call. A stage keeps its time from `earlier` until this
+/// run has measured one, and is left out if it has neither.
 fn handler_statuses<D: Declaration>(ports: &Ports, earlier: &[HandlerStatus]) -> Vec<HandlerStatus> {
     let mut handlers = Vec::new();
     for (stage, measured) in D::STAGES.iter().zip(&ports.handler_times) {
@@ -295,7 +308,8 @@ fn handler_statuses<D: Declaration>(ports: &Ports, earlier: &[HandlerStatus]) ->
     handlers
 }
 
-/// Returns the status of each effect. A stall counts only while the effect is still at that position.
+/// Returns each effect's position, and how long it has been stuck there with work to do. An entry of `stalls`
+/// may be out of date, so it counts only while the effect is still at that position.
 fn effect_statuses<D: Declaration>(ports: &Ports, stalls: &[Option<Stall>]) -> Vec<EffectStatus> {
     let effects = ports.effects.iter().zip(stalls).map(|(port, stall)| {
         let stalled = match stall {

@@ -1,4 +1,5 @@
-//! Calls to a group's leader, which may be this node's own replica.
+//! Calls to the leader of a Raft group, which may be this node's own replica. A *call* here is a request
+//! between the replicas of a group, not a service's call.
 
 use std::io;
 use std::time::Duration;
@@ -14,9 +15,11 @@ use crate::raft::transport::link::unexpected;
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 impl Node {
-    /// Repeats a call to a group's leader until it succeeds, and returns the sequence in the reply. Fails
-    /// after `LEADER_TIMEOUT`. The call must be harmless to repeat.
+    /// Repeats a call to the leader of the group `key` until it succeeds, and returns the sequence in the
+    /// reply. `call` builds the request for each attempt, which must be harmless to repeat. Fails after
+    /// `LEADER_TIMEOUT`.
     pub(crate) async fn call_leader(&self, key: &Key, call: impl Fn() -> Call) -> io::Result<Sequence> {
+        // This error is returned if not even the first attempt ends before the timeout.
         let mut last_error = io::Error::other("its leader doesn't reach a majority");
         let attempts = async {
             loop {
@@ -35,6 +38,7 @@ impl Node {
     async fn call_leader_once(&self, key: &Key, call: &impl Fn() -> Call) -> io::Result<Reply> {
         let replica = self.replica(key)?;
         if replica.leading().is_some() {
+            // This node leads, so it answers the call itself, with itself as the caller.
             return replica.respond(self, &self.endpoint.member(), call()).await;
         }
         replica.call(&*replica.leader()?, call()).await

@@ -7,7 +7,13 @@
 //! - One job at a time writes, so votes, entries and truncations reach the disk in their order. Records that
 //!   arrive meanwhile share the next sync.
 //! - openraft hears of a record only after its sync. After a failed write, all later ones fail, too.
-//! - The commit is no promise, because a leader announces it again. It only rides along with the next write.
+//! - The commit index needn't be durable, because a leader announces it again. It starts no write, and is
+//!   only added to the next one.
+//!
+//! An *index* numbers Raft's entries. A *sequence* numbers either the stream's events or the contents of the
+//! `Wal`, the log's files. A *job* is a closure that runs off Raft's thread, and so may wait for the disk. A
+//! *checkpoint* records the entries whose results are in the stream's own files, so that a restart needn't
+//! read them. A `History` is the id of a Raft log, not its contents.
 
 use std::collections::VecDeque;
 use std::fmt::Debug;
@@ -52,7 +58,8 @@ struct Shared {
     activity: Activity,
 }
 
-/// Wakes the tasks that rest while nothing happens in the log. Each has its own permit.
+/// Wakes the tasks that sleep while nothing happens in the log. Each task has its own `Notify`, which keeps a
+/// wake-up for it if it isn't waiting at that moment.
 #[derive(Default)]
 pub(crate) struct Activity {
     pub(crate) group: Notify,
@@ -72,7 +79,7 @@ impl Activity {
 /// An entry in memory.
 struct Held {
     entry: Entry,
-    /// The size of all entries before it.
+    /// The size of all entries that were appended before it, including any that have been removed since.
     bytes_before: u64,
 }
 
@@ -116,6 +123,7 @@ pub(crate) struct State {
 }
 
 impl State {
+    /// Returns the id of the last entry, even if that entry has been purged from memory.
     pub(crate) fn last(&self) -> Option<Id> {
         self.entries.back().map(|held| held.entry.log_id.into()).or(self.purged)
     }
@@ -131,12 +139,14 @@ impl State {
         self.entries.partition_point(|held| held.entry.log_id.index < index)
     }
 
-    /// Returns the size of the entries from this index on.
+    /// Returns the size of the entries from this index on. It is the difference of two running totals, so it
+    /// includes any entries that were appended after that one and then truncated.
     pub(crate) fn bytes_from(&self, index: u64) -> u64 {
         self.entries.get(self.offset_of(index)).map_or(0, |held| self.total_bytes - held.bytes_before)
     }
 
-    /// Returns the sequence after the last event in the log.
+    /// Returns the stream's sequence after the last event in the log, or `None` if no entry in memory has
+    /// events.
     pub(crate) fn events_end(&self) -> Option<Sequence> {
         self.entries.iter().rev().find_map(|held| match &held.entry.payload {
             EntryPayload::Normal(Change::Events(events)) => Some(events.0.end()),
@@ -158,6 +168,7 @@ impl State {
 
     /// Removes the entries from this index on.
     fn truncate(&mut self, index: u64) {
+        // Every append calls this, and usually removes nothing. The check saves the search in that case.
         if self.entries.back().is_some_and(|last| last.entry.log_id.index >= index) {
             self.entries.truncate(self.offset_of(index));
         }
@@ -173,8 +184,8 @@ impl State {
         }
     }
 
-    /// Empties the log, and begins `history` after the entry `last`, which counts as committed. The change
-    /// reaches the disk with the next checkpoint.
+    /// Empties the log, and gives it the new id `history`. The new log begins after the entry `last`, which
+    /// counts as committed. This writes nothing: the change reaches the disk with the next checkpoint.
     pub(crate) fn restart(&mut self, history: History, vote: Ballot, last: Id) {
         assert!(self.writing_since.is_none(), "a history begins before anything is written");
         *self = Self {
@@ -194,6 +205,8 @@ impl State {
                 self.writes.push_back(Written { first_record: sequence, highest_index: entry.id.index });
                 self.push(entry.into());
             }
+            // The state starts with the checkpoint's vote and commit, which may be newer than a record. So
+            // both only move forward.
             Record::Vote(vote) => self.vote = self.vote.max(Some(vote)),
             Record::Truncate(last) => self.truncate(next_index(last)),
             Record::Committed(id) => self.committed = self.committed.max(Some(id)),
@@ -243,7 +256,8 @@ impl State {
         self.writing_since = Some(now);
     }
 
-    /// Whether an entry is missing among those that follow `applied`, or the log ends before its commit.
+    /// Whether entries are missing: those in memory don't have consecutive indexes from the one after
+    /// `applied`, or the log ends before its commit.
     fn lacks_entries_after(&self, applied: Option<Id>) -> bool {
         let expected_indexes = next_index(applied)..;
         let has_gap = self.entries().zip(expected_indexes).any(|(entry, index)| entry.log_id.index != index);
@@ -287,11 +301,13 @@ impl Log {
         let vote = checkpoint.vote;
         let history = checkpoint.history;
         let mut state = State { vote, history, committed: applied, ..State::default() };
+        // Where to begin reading the `Wal`, and where it ended at the time of the checkpoint.
         let (first_needed, known_end) = checkpoint.log;
         let (wal, end) = Wal::open(directory, first_needed, known_end, open_logs, |sequence, record| {
             state.load(sequence, record)
         })?;
         state.end = end;
+        // The records that were read may include entries that the checkpoint already covers.
         if let Some(applied) = applied {
             state.purge(applied);
         }
@@ -330,7 +346,8 @@ impl Log {
         memory.resize(self.state().bytes_from(0) as usize);
     }
 
-    /// Makes `history` this replica's history, unless the replica already has one. Returns the one in effect.
+    /// Makes `history` the id of this replica's log, and starts to write it, unless the log already has an
+    /// id. Returns the id in effect.
     pub(crate) fn adopt(&self, history: History) -> History {
         let mut state = self.state();
         if let Some(own) = state.history {
@@ -372,8 +389,8 @@ impl Log {
         self.0.activity.notify_all();
     }
 
-    /// Writes and syncs the waiting records, and repeats that until no callback waits. This waits for the
-    /// disk.
+    /// The body of the job: writes and syncs the waiting records, and repeats that until no callback waits.
+    /// This blocks on the disk. `runtime` is that of Raft's thread, on which the callbacks run.
     fn write_all(&self, runtime: &Handle) {
         let mut state = self.state();
         while !state.callbacks.is_empty() {
@@ -402,7 +419,9 @@ impl Log {
         }
     }
 
-    /// Appends the records with one sync, and returns the new end of the `Wal`.
+    /// Appends the records with one sync, and returns the new end of the `Wal`. Fails at once if an earlier
+    /// write has failed. `has_events` lets the `Wal` tell a busy log from an idle one, whose files it may
+    /// close again.
     fn write_to_disk(&self, write: &NextWrite, has_events: bool) -> io::Result<Sequence> {
         if write.is_log_closed {
             return Err(closed());
@@ -475,6 +494,7 @@ impl RaftLogStorage<Types> for Log {
         self.write(|state| Record::Vote(*state.vote.insert((*vote).into()))).await
     }
 
+    /// Starts no write, because a leader announces the commit again. The next write includes it.
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         let mut state = self.state();
         state.committed = committed.map(Into::into);

@@ -1,5 +1,9 @@
 //! The files beside a service's outputs that say which log they were computed from, and whether they are
 //! wrong.
+//!
+//! A replica of the log is *moved aside* if it conflicts with the other replicas: its directory is renamed,
+//! and a new replica takes its place. The log keeps its id then, but the outputs may come from the old
+//! replica's entries. So the *origin* of the outputs names both the id and the last such directory.
 
 use std::path::Path;
 use std::{fs, io};
@@ -38,19 +42,23 @@ impl Cluster {
 /// Returns the text that the file [`ORIGIN`] must have for outputs that are computed from this log: the log's
 /// id, a space, and the name of the last directory to which a replica of the log was moved aside, if any.
 fn origin_of(log: &Path, id: u64) -> io::Result<String> {
+    // The list has the oldest directory first. If it is empty, so is the name.
     let aside = try_moved_aside(log)?.pop().unwrap_or_default();
     Ok(format!("{id} {}", aside.file_name().unwrap_or_default().to_string_lossy()))
 }
 
-/// Returns whether the outputs were computed from this replica of the log. If they have no recorded origin,
-/// this replica is recorded first. The caller has held the cluster's lock `origins` since it read the log's
-/// `id`.
+/// Returns whether the outputs were computed from this replica of the log. If they have no file `ORIGIN` yet,
+/// this writes one that names this replica, and returns true.
+///
+/// The caller must have held the cluster's lock `origins` since it read the log's `id`. Otherwise the log
+/// could become local meanwhile, and this would record an id that it no longer has.
 pub(super) fn has_origin(log: &Stream, id: u64, outputs: &Stream) -> Result<bool, BoxError> {
     let current = origin_of(log.directory(), id)?;
     let path = outputs.directory().join(ORIGIN);
     if !path.exists() {
-        // The outputs are new, or were computed from this log before it was replicated. So they don't count
-        // as outdated, and this replica is their origin.
+        // The outputs are new, or were computed from this log before it was replicated, so this replica is
+        // their origin. `mark_current` records that they reflect the last divergence that an operator has
+        // accepted. Without that record, they would count as outdated and be fetched again.
         acceptance::mark_current(log, outputs.directory())?;
         files::replace(&path, current.as_bytes())?;
     }
@@ -81,16 +89,19 @@ fn is_same_origin(recorded: &[u8], current: &str) -> bool {
     let recorded = String::from_utf8_lossy(recorded);
     let Some((recorded_id, recorded_aside)) = recorded.split_once(' ') else { return false };
     let Some((current_id, current_aside)) = current.split_once(' ') else { return false };
-    // The names of moved-aside directories sort by their time. An earlier or empty name only means that an
-    // operator has cleaned up.
+    // The names of moved-aside directories sort by their time. If the current name is earlier than the
+    // recorded one, or empty, an operator has only deleted such directories.
     let was_moved_aside_since = current_aside > recorded_aside;
     current_id == recorded_id && !was_moved_aside_since
 }
 
-/// Whether the files of these outputs belong to the log with this id, and aren't known to be wrong.
+/// Whether another server may copy these outputs: they were computed from this replica of the log with this
+/// id, and aren't known to be wrong. Returns false if a file can't be read.
 pub(super) fn may_be_copied(log: &Path, outputs: &Path, id: u64) -> bool {
     let Ok(recorded) = fs::read(outputs.join(ORIGIN)) else { return false };
     let Ok(expected) = origin_of(log, id) else { return false };
+    // Outputs are outdated if an operator has since accepted a divergence, which has made another replica's
+    // outputs the right ones.
     let is_wrong = outputs.join(DIVERGED).exists() || acceptance::is_outdated(log, outputs).unwrap_or(true);
     is_same_origin(&recorded, &expected) && !is_wrong
 }

@@ -22,9 +22,14 @@ const CSV_FACTOR: usize = 3;
 
 /// How a body is split into events.
 pub(super) enum Layout {
+    /// The whole body is one event.
     Bytes,
+    /// One or several JSON values, or an array of events. With `takes_text`, a body that doesn't look like
+    /// JSON is one event.
     Json { takes_text: bool },
+    /// NDJSON.
     Lines,
+    /// CSV, with an event for each row.
     Table(Options),
 }
 
@@ -67,12 +72,14 @@ fn decode_lines(body: &Bytes, max_events: usize) -> Result<Events, Undecoded> {
 
 /// Converts the rows of a table to events, with at most `max_bytes` of additional memory.
 fn decode_table(body: &Bytes, mut options: Options, max_bytes: usize) -> Result<Events, Undecoded> {
+    // The options already limit the size of the JSON. Lower that limit if `max_bytes` requires it. Only then
+    // can `TooLarge` mean that more memory would help.
     let has_lowered_limit = options.limit_json_bytes(max_bytes / CSV_FACTOR);
     let decoded = disruptor_decode::decode(body.clone(), options);
     if has_lowered_limit {
         decoded.map_err(Undecoded::under_memory_limit)
     } else {
-        // Here, `TooLarge` refers to a limit of the format, and is final.
+        // `TooLarge` refers to the options' own limit, so it is final.
         decoded.map_err(Undecoded::Invalid)
     }
 }
@@ -86,7 +93,8 @@ pub(super) async fn decode(
 ) -> Result<Events, ApiError> {
     let body_memory = memory.bytes();
     let mut extra_memory = UNRESERVED_BYTES;
-    // Try again with a higher limit, until the events fit.
+    // The first attempt reserves nothing. Each further one first reserves a higher limit, until the events
+    // fit.
     let events = loop {
         match decode_within(&body, layout, extra_memory) {
             Ok(events) => break events,
@@ -97,14 +105,15 @@ pub(super) async fn decode(
         extra_memory = raise_limit(extra_memory, body.len(), available).ok_or_else(|| memory.too_large())?;
         memory.reserve(body_memory + extra_memory).await?;
     };
-    // From now on, count what the events really add, instead of the limit.
+    // Replace the reserved limit with what the events really add to the body. That counts `COPIES` times,
+    // because the events are in memory a second time once they are encoded for the journal.
     let added_bytes = events.held_bytes().saturating_sub(body.len());
     memory.charge(body_memory + COPIES * added_bytes);
     Ok(events)
 }
 
-/// Returns the memory limit for the next attempt to decode a body, or `None` if `limit` already covers all
-/// that is `available`.
+/// Returns the memory limit for the next attempt to decode a body: twice `limit`, or the body's size if that
+/// is more, but at most what is `available`. Returns `None` if `limit` is that high already.
 fn raise_limit(limit: usize, body_bytes: usize, available: usize) -> Option<usize> {
     if limit >= available {
         return None;

@@ -1,4 +1,6 @@
-//! The file `.crashes`, which keeps the verdicts from one run of the server to the next.
+//! The file `.crashes`, which keeps the records of crashed stages from one run of the server to the next. A
+//! record has the crashes of one stage, and the verdict: what the stage does when it reaches that place
+//! again.
 
 use std::fs;
 use std::path::Path;
@@ -27,6 +29,7 @@ pub(super) fn load(directory: &Path) -> Vec<Record> {
     }
 }
 
+/// Replaces the file, or removes it if there are no records. A failure is only logged.
 pub(super) fn store(directory: &Path, records: &[Record]) {
     let path = directory.join(NAME);
     let stored = if records.is_empty() {

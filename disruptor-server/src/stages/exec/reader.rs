@@ -17,13 +17,16 @@ const READS: [&[u8]; 2] =
 pub(super) struct Reader(File);
 
 impl Reader {
-    /// Searches for a thread that reads the pipe. The process may be a wrapper script, so processes started
-    /// after it are searched too. `pipe` is the inode of the pipe.
+    /// Searches for a thread that is blocked reading the pipe right now. `process` is the id of the stage's
+    /// program, and `pipe` is the inode of the pipe that is its standard input.
     pub(super) fn find(process: u32, pipe: u64) -> Option<Self> {
+        // This is what the link `/proc/PID/fd/0` points to if the standard input is that pipe.
         let pipe = format!("pipe:[{pipe}]");
         if let Some(reader) = Self::find_in(process, &pipe) {
             return Some(reader);
         }
+        // The program may be a wrapper script whose child reads the pipe. So search the processes that were
+        // started after it, which are taken to be those with a higher id.
         let entries = fs::read_dir("/proc").ok()?.flatten();
         let processes = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
         processes.filter(|other| *other > process).find_map(|later| Self::find_in(later, &pipe))

@@ -1,5 +1,9 @@
-//! The `http` stage with several requests in flight. It retries each event by itself, so that other keys
-//! continue.
+//! The `http` stage with several requests in flight. The stage retries failed events itself, instead of
+//! leaving that to the supervisor, so that events with other keys continue meanwhile.
+//!
+//! The `Schedule` decides which event is sent when, and the `Pool` has the threads that send the requests.
+//! The `Lease` is this server's right to send, which it has only while it leads the pipeline. The *window* is
+//! the range of events that the stage has taken beyond its position.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -44,7 +48,7 @@ pub(super) struct Concurrent {
     /// The memory that all unfinished events use.
     bytes: usize,
     memory: Reservation,
-    /// The last event that has finished.
+    /// The highest sequence that has finished, or `NO_EVENT`. Earlier events may still be unfinished.
     last_finished: Sequence,
     /// Whether the last request couldn't start, for lack of a thread or of the lease.
     is_held_up: bool,
@@ -81,9 +85,12 @@ impl Concurrent {
             return true;
         }
         if self.requests.is_empty() {
+            // The stage has nothing else to do, so it can wait. The wait is short, so that the stage notices
+            // if it must stop. After a timeout, the supervisor offers the event again.
             return self.memory.resize_within(wanted, STOP_CHECK_INTERVAL);
         }
-        // Reading ahead must leave memory for this stage's threads, and for other stages.
+        // Reading ahead must leave memory for this stage's threads, and for other stages. So it stops at a
+        // quarter of the budget for all stages, and while any of their reservations waits for memory.
         let account = &self.link.account;
         let quarter_of_share = account.share(Use::Stages) / 4;
         let is_window_full = self.bytes >= MAX_WINDOW_BYTES.min(quarter_of_share);
@@ -141,8 +148,9 @@ impl Concurrent {
         let deadline = Instant::now() + DRAIN_TIMEOUT;
         let mut reports = Vec::new();
         while let Some(left) = deadline.checked_duration_since(Instant::now()) {
-            // Keep sending the events before the last finished one. The position can't pass an unfinished
-            // event, so the finished events after it would be sent again when the stage resumes.
+            // Start only the events before the highest finished one. The position can't pass an unfinished
+            // event, so if any of them remained, the finished events after it would be sent again when the
+            // stage resumes.
             self.dispatch(self.last_finished);
             if self.schedule.in_flight() == 0 {
                 break;
@@ -154,7 +162,7 @@ impl Concurrent {
 
     /// Forgets all unfinished events, and frees their memory.
     fn forget_unfinished(&mut self) {
-        // A new pool gets no late results from the old one's requests.
+        // Requests may still be in flight. Replace the pool, so that their late results never arrive.
         self.pool = Pool::new(Arc::clone(&self.endpoint), &self.link);
         self.schedule.clear();
         self.requests.clear();
@@ -164,8 +172,9 @@ impl Concurrent {
     }
 }
 
-/// Starts a request. Returns false if this server may no longer lead, or if the request gets no thread. Any
-/// error is shown in the stage's status.
+/// Starts a request. Returns false if this server may no longer lead, if the memory budget has no room for
+/// another thread, or if that thread can't start. The first and the last case set an error in the stage's
+/// status.
 fn try_start(request: &Arc<Request>, lease: &mut Lease, pool: &Pool, link: &Link) -> bool {
     // Requests start long after their events were taken, and another server may lead by now.
     if let Err(failure) = lease.check() {
@@ -193,7 +202,8 @@ impl Handler for Concurrent {
         Some(MAX_WINDOW_EVENTS)
     }
 
-    /// The copies outlive a batch, so this handler reserves their memory itself.
+    /// Returns false, although this handler copies events. True would have their memory counted with the
+    /// batch, but the copies outlive a batch, so `make_room` reserves it instead.
     fn copies_events(&self) -> bool {
         false
     }
@@ -206,6 +216,7 @@ impl Handler for Concurrent {
             + 2 * event.key().map_or(0, str::len)
             + EVENT_OVERHEAD_BYTES;
         if !self.make_room(bytes) {
+            // The supervisor offers this event again later.
             return Ok(Taken::Deferred);
         }
         let sequence = event.sequence;
@@ -213,10 +224,13 @@ impl Handler for Concurrent {
         let request = Arc::new(Request { sequence, published: event.time(), headers, body });
         self.requests.insert(sequence, Unfinished { request, bytes });
         self.bytes += bytes;
+        // Nothing is sent yet: `poll` starts the request, and later reports whether it has succeeded.
         self.schedule.add(sequence, event.key());
         Ok(Taken::Passed)
     }
 
+    /// Collects the results that have arrived, starts all requests that are due, and gives back the memory of
+    /// finished events. It doesn't wait for responses.
     fn poll(&mut self) -> Vec<Report> {
         let mut reports = Vec::new();
         self.collect(Duration::ZERO, &mut reports);
@@ -237,8 +251,10 @@ impl Handler for Concurrent {
         self.pool.has_results()
     }
 
+    /// Returns how soon `poll` must run again, or `None` if only a response or a new event can bring work.
     fn wake_within(&self) -> Option<Duration> {
         if self.is_held_up {
+            // The request that couldn't start is still due, so the schedule would ask for a poll at once.
             return Some(START_RETRY_DELAY);
         }
         let now = Instant::now();

@@ -1,5 +1,9 @@
 //! The stored formats of inputs, replies, outputs and states, and the check that a value reads back the same.
 //!
+//! *The check* decodes the bytes that were just written, and compares the *fingerprints* of the two values,
+//! which are hashes of their structure. A type can *opt out* of it with `unchecked:` in its macro. A
+//! thread-local `Mode` turns the check on for the generated `Encode` and `State::save` implementations.
+//!
 //! | module | contents |
 //! |---|---|
 //! | `macros` | what users write |
@@ -60,7 +64,9 @@ pub trait Format {
 /// What the generated `Encode` and `State::save` implementations do on this thread.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Mode {
+    /// They only write the value.
     Plain,
+    /// They write the value, and fail unless it reads back the same.
     Checked,
     /// `encode` writes a fingerprint instead of the value, so that equal values give equal bytes.
     Fingerprint,
@@ -79,8 +85,9 @@ thread_local! {
     static BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
 }
 
-/// While `encode` runs, the `Encode` and `State::save` implementations that this crate's macros generate
-/// return an error for a value that wouldn't read back the same. They write the same bytes as otherwise.
+/// Runs `encode` with the check turned on. The `Encode` and `State::save` implementations that this crate's
+/// macros generate then return an error for a value that wouldn't read back the same. They write the same
+/// bytes as without the check.
 #[inline]
 pub(crate) fn checked<T>(encode: impl FnOnce() -> T) -> T {
     in_mode(Mode::Checked, encode)
@@ -116,7 +123,8 @@ pub(crate) fn checking_all_types<T>(simulate: impl FnOnce() -> T) -> T {
     simulate()
 }
 
-/// Records that JSON was written, for [`Binary::refusing_json`].
+/// If `F` is JSON, the human-readable format, records that JSON was written. [`Binary::refusing_json`] reads
+/// that, to refuse a type that is stored as JSON where binary is expected.
 #[inline]
 fn note_format<F: Format>() {
     if F::IS_HUMAN_READABLE {
@@ -153,6 +161,8 @@ pub fn encode<F: Format, T: Serialize + DeserializeOwned>(
         Mode::Plain => F::write(value, into),
         Mode::Checked => encode_with_check::<F, T>(value, into),
         Mode::Fingerprint => {
+            // This mode serves to compare two inputs. Lists in another order make another input, so use
+            // `keeping_order`: by default, a fingerprint ignores the order of elements.
             into.put(&Walk::new(F::IS_HUMAN_READABLE).keeping_order().fingerprint(value)?.to_le_bytes());
             Ok(())
         }
@@ -166,7 +176,8 @@ fn encode_with_check<F: Format, T: Serialize + DeserializeOwned>(
     into: &mut Encoder<'_>,
 ) -> Result<(), BoxError> {
     note_format::<F>();
-    // An `Encoder` can't be read, so the bytes pass through the thread's buffer.
+    // The check must read the bytes back, but an `Encoder` can only be written. So they go to the thread's
+    // buffer first.
     let mut buffer = BUFFER.take();
     buffer.clear();
     write_checked::<F, T>(value, &mut buffer)?;
