@@ -1,4 +1,12 @@
 //! Before a node claims leadership in the log, it polls the other replicas for their histories.
+//!
+//! The *log* is the pipeline's log in JetStream, and its *records* hold events, notes and changes of leader.
+//! A candidate *stands* by appending a record that names it the leader of a new term. A replica's *history*
+//! is the last term that it has caught up with, and the end of its events. The replica is *attached* if the
+//! log continues that history. A candidate that isn't attached must rebuild the log from its own replica.
+//!
+//! An operator *resolves* a stream (`cluster resolve`) by choosing the replica whose events count. That
+//! raises the *generation*, which outranks all earlier terms.
 
 use std::cmp::Ordering;
 use std::time::Duration;
@@ -25,10 +33,12 @@ pub(super) struct Standing {
     pub(super) can_lead: bool,
     /// Whether the log continues this replica's history.
     pub(super) is_attached: bool,
+    /// The random id of the replica's directory, which survives a renaming of the node.
+    ///
     /// This and the following fields are encoded as a second value, which earlier versions don't send.
     #[serde(skip)]
     pub(super) instance: Option<u64>,
-    /// Its last record, `NatsCheckpoint::record`.
+    /// The number of its last record in the log, `NatsCheckpoint::record`.
     #[serde(skip)]
     pub(super) record: Option<u64>,
     #[serde(skip)]
@@ -36,6 +46,8 @@ pub(super) struct Standing {
 }
 
 impl Standing {
+    /// Encodes the standing, followed by the fields that serde skips. Earlier versions read only the
+    /// standing.
     fn encode(&self) -> Vec<u8> {
         rpc::encode(&(self, self.instance, self.record, &self.divergence))
     }
@@ -62,7 +74,8 @@ impl Standing {
 pub(super) struct Candidate {
     pub(super) own: Standing,
     pub(super) voters: Roster,
-    /// Whether this replica is in the middle of a snapshot, and so has events without the notes between them.
+    /// Whether this replica is still catching up from a snapshot, and so has events without the notes that
+    /// were written between those events.
     pub(super) needs_snapshot: bool,
     /// A node whose process has exited. The poll doesn't wait for that node's response.
     pub(super) exited: Option<String>,
@@ -130,6 +143,7 @@ impl Candidate {
         if self.voters.names.iter().all(has_responded_or_exited) {
             return true;
         }
+        // Only some voters have responded. That is enough if a majority already supports the candidate.
         self.has_quorum() && self.judge(responses) == Verdict::Stand
     }
 
@@ -154,6 +168,7 @@ impl Candidate {
     fn is_ruled_out_by(&self, other: &Standing) -> bool {
         // The generation grows whenever an operator resolves the stream.
         let has_missed_resolve = other.ballot.generation > self.own.ballot.generation;
+        // An empty leader would number new events from 0, although the other replica already has events.
         let would_begin_second_history = self.own.is_blank() && other.end() > 0;
         has_missed_resolve || would_begin_second_history
     }
@@ -171,29 +186,35 @@ impl Candidate {
         }
     }
 
-    /// Returns how many voters must confirm that the candidate has everything that they have acknowledged.
+    /// Returns how many votes the candidate needs. With its vote, a voter confirms that the candidate has
+    /// every event that the voter has acknowledged.
     fn needed_votes(&self, responses: &[Standing]) -> usize {
         if self.has_quorum() {
             return majority(self.voters.len());
         }
         let log_continues_own_history = self.own.is_attached;
         if !log_continues_own_history {
-            // Neither a majority nor the log can show that the candidate has everything, so all voters must.
+            // Without a quorum, a majority may lack acknowledged events, and the log can't show what is
+            // missing either. So every voter must confirm that the candidate has its events.
             return self.voters.len();
         }
         let becomes_third_voter = self.is_quorum && self.next_voters(responses).len() >= MIN_QUORUM_VOTERS;
         if becomes_third_voter {
-            // The new term needs a majority of three: the candidate, and one of the others.
+            // The new term needs two of its three voters. The candidate is one of them, but isn't in `voters`
+            // yet, so its own vote isn't counted. It needs one vote from the other two.
             return 1;
         }
-        // The log alone decides.
+        // No vote is needed. The log alone decides, because it accepts a claim only from a candidate that has
+        // read all of its records.
         0
     }
 
     /// Counts the votes for the candidate. The `missing` voters give none.
     fn count_votes(&self, responses: &[Standing], missing: &[String]) -> usize {
         let supporters = self.voters.names.iter().filter(|voter| !missing.contains(voter));
-        // A renamed replica may be a stale clone of a voter that is down, so it doesn't always count.
+        // A replica may respond under another name than its voter's. It may have been renamed, but it may
+        // also be a stale clone of a voter that is down. So its vote counts only if the candidate is
+        // attached, or if all voters support the candidate.
         let log_continues_own_history = self.own.is_attached;
         let counts_renamed_replicas = log_continues_own_history || missing.is_empty();
         if counts_renamed_replicas {
@@ -203,8 +224,8 @@ impl Candidate {
         supporters.filter(|voter| !is_renamed(voter.as_str())).count()
     }
 
-    /// Returns `Greater` if the other replica is ahead of the candidate. Their histories decide, and then
-    /// their last records, if both report one.
+    /// Returns `Greater` if the other replica is ahead of the candidate. The later term in the history wins,
+    /// and then more events. If those are equal, the later last record wins, provided that both report one.
     fn compare(&self, other: &Standing) -> Ordering {
         let records =
             other.record.zip(self.own.record).map_or(Ordering::Equal, |(theirs, own)| theirs.cmp(&own));
@@ -236,14 +257,15 @@ impl Candidate {
         if is_ahead {
             return false;
         }
-        // Every voter has caught up with a term once. So a voter without a term has since lost its
-        // events, and no longer knows what it has acknowledged.
+        // Only a replica that has caught up with a term becomes a voter. So a voter without a term has lost
+        // its data since, and no longer knows what it has acknowledged.
         let has_no_term = voter.history.ballot == Ballot::default();
         if self.has_quorum() && has_no_term {
             return false;
         }
-        // In the middle of a snapshot, the candidate has events, but not the notes between them. So a voter
-        // with fewer events may still have a note that the candidate lacks, in a later record.
+        // A candidate that is still catching up from a snapshot has events, but not the notes that were
+        // written between them. So a voter with fewer events but a later record may have a note that the
+        // candidate lacks.
         let is_same_term = voter.history.ballot == self.own.history.ballot;
         let has_later_notes = self.needs_snapshot && is_same_term && voter.record > self.own.record;
         !has_later_notes
@@ -260,6 +282,7 @@ impl Candidate {
             // The record is from before an operator's last resolve, so it no longer counts.
             Ordering::Less => false,
             Ordering::Equal => {
+                // Each record says up to which sequence the events were acknowledged when it was sent.
                 let lacks_acknowledged_events = last.commit.is_some_and(|it| it.next > self.own.end());
                 lacks_acknowledged_events || (is_unread && self.may_be_acknowledged(responses, last))
             }
@@ -277,8 +300,9 @@ impl Candidate {
         if !had_majority {
             return false;
         }
-        // The records are unacknowledged if all voters support the candidate. A majority isn't enough,
-        // because a voter may have confirmed the records, and then been restored from a backup.
+        // If all voters support the candidate, none of them has these records, so the records weren't
+        // acknowledged. A majority isn't enough to show that, because one of its voters may have confirmed
+        // the records, and then been restored from a backup.
         let is_supported_by_all = self.missing(responses).is_empty();
         !is_supported_by_all
     }
@@ -312,8 +336,8 @@ impl Candidate {
 /// Responds to polls, even while the node's own thread is waiting for a poll or for its disk. Returns `None`
 /// once the node has stopped or the NATS client is closed.
 pub(super) async fn respond(rpc: Rpc, mut standing: watch::Receiver<Standing>) -> Option<()> {
-    // A replica subscribes to polls only once it has a history. A poll for a new pipeline therefore has no
-    // subscribers, and the leader is elected without waiting for a timeout.
+    // Subscribe to polls only once this replica has events or has had a leader. A new pipeline's poll then
+    // has no subscribers, which NATS reports at once, so its first election needn't wait for a timeout.
     standing.wait_for(|standing| !standing.is_blank()).await.ok()?;
     let mut polls = rpc.subscribe_polls().await.ok()?;
     loop {

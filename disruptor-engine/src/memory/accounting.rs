@@ -1,4 +1,8 @@
 //! Counts the reservations of a budget, and decides which ones to grant.
+//!
+//! Each purpose (`Use`) has a *share* of the budget. A reservation's *owners* are its pipeline and its
+//! client, and it counts in full against each. A reservation that must wait gets a *ticket*, a number that
+//! rises with each waiter.
 
 use std::collections::{BTreeMap, HashMap};
 use std::task::Waker;
@@ -146,6 +150,7 @@ impl Accounting {
         }
     }
 
+    /// Returns the highest total since the last call, and begins a new measurement at the current total.
     pub(super) fn take_peak(&mut self) -> usize {
         std::mem::replace(&mut self.peak, self.total)
     }
@@ -172,18 +177,19 @@ impl Accounting {
         let used_by_others = self.used(purpose) - from;
         let held_by_owners = self.held_by_owners(resize);
         let is_always_granted = match purpose {
-            // Without its queue's first reservation, a stream could be unable to write at all. The publisher
-            // has already allocated these bytes anyway.
+            // A stream whose queue has no other reservation gets this one, or it might be unable to write at
+            // all. The publisher has already allocated these bytes anyway.
             Use::Rings => held_by_owners == 0,
-            // Some work can't be split, so the only reservation of its purpose may have any size.
+            // Some work can't be split, so a reservation may have any size if no other one has this purpose.
             Use::Inputs | Use::Readers | Use::Stages | Use::Filters => used_by_others == 0,
             _ => false,
         };
         if is_always_granted {
             return true;
         }
-        // For fairness, half of what the owners (the pipeline and the client) hold together must stay free.
-        // So one client on one pipeline gets at most about half of a share.
+        // For fairness, owners that already hold memory must leave some free for others: the average of what
+        // the pipeline holds and what the client holds. So one client on one pipeline must leave as much as
+        // it holds, and gets at most about half of a share.
         let left_free = held_by_owners / 2;
         self.needed_room(purpose, to).saturating_add(used_by_others + left_free) <= self.allowance(purpose)
     }
@@ -191,6 +197,7 @@ impl Accounting {
     /// Returns what the reservation's pipeline holds for the same purpose, plus what its client holds. The
     /// reservation itself doesn't count.
     fn held_by_owners(&self, Resize { owners, purpose, from, .. }: Resize) -> usize {
+        // `held` includes this reservation at its current size, `from`.
         let held_by = |owner: &u64| self.held.get(&(*owner, purpose)).map_or(0, |bytes| bytes - from);
         owners.iter().flatten().map(held_by).sum()
     }
@@ -198,12 +205,13 @@ impl Accounting {
     /// Returns how many bytes must be free to grant a reservation of this size.
     fn needed_room(&self, purpose: Use, bytes: usize) -> usize {
         match purpose {
-            // Some work can't be split, so one large reservation may exceed the share. It needs just over
-            // half of the share to be free, so two of them can't exist at the same time.
+            // Some work can't be split, so one large reservation may exceed the share. However large it is,
+            // it needs only just over half of the share to be free. That is still too much for a second large
+            // one.
             Use::Requests | Use::Inputs | Use::Readers | Use::Stages | Use::Filters => {
                 bytes.min(self.share(purpose) / 2 + 1)
             }
-            // This memory is held for a long time, so one stage must leave room for the other pipelines.
+            // This memory is held for a long time, so half as much again must stay free for other pipelines.
             Use::Outcomes => bytes.saturating_add(bytes / 2),
             _ => bytes,
         }
@@ -281,8 +289,8 @@ impl Accounting {
         }
     }
 
-    /// Grants a resize and returns `None` if there is room. Otherwise, queues the resize and returns its
-    /// ticket.
+    /// Grants a resize and returns `None` if there is room, even if older ones are waiting. Otherwise, queues
+    /// the resize and returns its ticket.
     pub(super) fn grant_or_queue(&mut self, resize: Resize, waker: &Waker) -> Option<u64> {
         if self.has_room(resize) {
             self.count(resize);

@@ -1,4 +1,8 @@
 //! Keeps the bodies of requests and responses within the memory budget.
+//!
+//! The budget has a separate share for each *purpose* (`Use`), and small and large requests have different
+//! purposes. To *reserve* memory is to get it only if the budget has room. To *charge* memory is to count it
+//! even if there is no room.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
@@ -114,6 +118,7 @@ impl<'a> BodyMemory<'a> {
 
     /// Makes all reads return the decompressed body, so that limits apply after decompression.
     pub(super) fn decompressing(self, encoded: Option<Box<Encoded>>) -> Self {
+        // The decompressor's reservation starts empty, and grows before each step as needed.
         let reserve = |encoded| Decompression { encoded, reservation: self.account().empty(Use::Requests) };
         Self { decompression: encoded.map(reserve), ..self }
     }
@@ -129,6 +134,7 @@ impl<'a> BodyMemory<'a> {
     /// Returns the most memory that one request can get, which is three quarters of the budget.
     pub(super) fn max_bytes(&self) -> usize {
         let half_of_budget = self.account().share(Use::Requests);
+        // Large requests share half of the budget, but a single one may exceed that share by half.
         (half_of_budget / 2).saturating_mul(3)
     }
 
@@ -138,7 +144,8 @@ impl<'a> BodyMemory<'a> {
         ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, detail).help(help)
     }
 
-    /// Changes the size without waiting. Use this to shrink, and for memory that is already allocated.
+    /// Sets the memory that is counted for this request to `bytes`, without waiting, even if the budget has
+    /// no room. Use this to shrink, and for memory that is already allocated.
     pub(super) fn charge(&mut self, bytes: usize) {
         if bytes <= FREE_BYTES {
             self.reservation = None;
@@ -161,6 +168,7 @@ impl<'a> BodyMemory<'a> {
 
     /// Waits until the budget has room, and then changes the size of the reservation.
     pub(super) async fn reserve(&mut self, bytes: usize) -> Result<(), ApiError> {
+        // There is no need to wait if the request doesn't grow, or if the connection's reservation covers it.
         if bytes <= self.bytes.max(FREE_BYTES) {
             self.charge(bytes);
             return Ok(());
@@ -220,6 +228,8 @@ impl<'a> BodyMemory<'a> {
             tokio::task::coop::consume_budget().await;
             self.reserve_for_decompression().await?;
             let Some(decompression) = &mut self.decompression else { return Ok(None) };
+            // The argument is how much any body may expand to. Beyond that size, `step` also limits the ratio
+            // of decompressed to compressed bytes.
             match decompression.encoded.step(self.app.settings().limits.request.0)? {
                 // The step has produced nothing, so take another.
                 Step::Output(Some(part)) if part.is_empty() => {}
@@ -268,9 +278,10 @@ impl<'a> BodyMemory<'a> {
     /// if it holds memory that other requests are waiting for.
     async fn receive(&mut self, body: &mut Body, pause: Duration) -> Result<Option<Bytes>, ApiError> {
         let for_decompression = self.decompression.as_ref().map(|it| &it.reservation);
-        // The request may hold memory for its body, for its decompressor, or both. They share one account.
+        // The request may hold memory for its body, for its decompressor, or both. Either reservation will
+        // do: only its account is used, to see whether other requests are waiting.
         let Some(any_reservation) = self.reservation.as_ref().or(for_decompression) else {
-            // A request without a reservation keeps nobody waiting, so its pace doesn't matter.
+            // A request without a reservation keeps nobody waiting, so it may be as slow as `pause` allows.
             return next_part(body, pause).await;
         };
         let held_bytes = self.bytes + for_decompression.map_or(0, Reservation::bytes);
@@ -347,7 +358,8 @@ impl<'a> BodyMemory<'a> {
             Some(expected) if received > MAX_PIECEMEAL_BYTES => expected,
             Some(expected) => doubled.min(expected),
             None => {
-                // The whole body may still fit, even if a doubled buffer would exceed the budget.
+                // Don't double beyond what one request can get. The reservation would fail, although the
+                // whole body may still fit.
                 let largest_affordable = self.max_bytes() / COPIES;
                 doubled.min(limit).min(largest_affordable)
             }
@@ -388,7 +400,8 @@ impl Pace {
     /// Completes once the client of a request that holds `held_bytes` has sent too little in a period, while
     /// other requests are waiting for memory.
     async fn until_too_slow(&mut self, held_bytes: usize, account: &Account) {
-        // The memory is for `COPIES` copies of the body, which must arrive within `MAX_PERIODS`.
+        // `held_bytes` covers `COPIES` copies of the body. The client must be fast enough to send one copy
+        // within `MAX_PERIODS` periods.
         let body_bytes = held_bytes / COPIES;
         let min_bytes_per_period = body_bytes / MAX_PERIODS;
         loop {
@@ -399,7 +412,8 @@ impl Pace {
         }
     }
 
-    /// Waits for the end of the current period, and returns the number of bytes that were counted in it.
+    /// Waits for the end of the current period, and returns the number of bytes that were counted in it. The
+    /// ticks are counted in `self`, so if this future is dropped, the next call continues the same period.
     async fn finish_period(&mut self) -> usize {
         let timer = self.timer.get_or_insert_with(start_ticking);
         while self.ticks < TICKS_PER_PERIOD {
@@ -497,6 +511,7 @@ fn timed_out(pause: Duration) -> ApiError {
 /// lasts until the body has been sent. The body itself is streamed.
 pub(super) fn reserve_forwarded(app: &App, caller: Caller, body: Body) -> Result<Body, ApiError> {
     let body_bytes = body.size_hint().exact().unwrap_or(u64::MAX);
+    // The body is streamed, so count at most `MAX_SMALL_BYTES` of it, even if its length is unknown.
     let buffered_bytes = body_bytes.min(MAX_SMALL_BYTES as u64) as usize;
     let reserved =
         app.memory.client(caller.address).try_reserve(Use::Connections, CONNECTION_BYTES + buffered_bytes);
@@ -510,8 +525,9 @@ pub(super) fn reserve_forwarded(app: &App, caller: Caller, body: Body) -> Result
     })))
 }
 
-/// Counts a complete response against the budget until the client has received it. If the budget has no room,
-/// an error response is sent instead. So use this only for requests without side effects.
+/// Counts a complete response against the budget until the client has received it. Small responses, and those
+/// of unknown length, aren't counted. If the budget has no room, an error response is sent instead. So use
+/// this only for requests without side effects.
 pub(super) async fn reserve_response(app: &App, caller: Caller, response: Response) -> Response {
     let bytes = match response.body().size_hint().exact() {
         Some(bytes) if bytes > MAX_PIECEMEAL_BYTES as u64 => bytes,
@@ -557,11 +573,13 @@ pub(super) struct Unsent {
 
 impl Unsent {
     /// Completes if the response is still unsent after `timeout`, or after [`SEND_TIMEOUT`] if other requests
-    /// are waiting for memory. The caller must then close the connection.
+    /// are waiting for memory. The caller must then close the connection. Once the response is sent, this
+    /// never completes.
     pub(super) async fn stalled(self, timeout: Duration) {
         let started = Instant::now();
         loop {
             tokio::time::sleep(SEND_TIMEOUT).await;
+            // The connection drops the body once it has written it.
             let is_sent = self.body.strong_count() == 0;
             if is_sent {
                 return std::future::pending().await;

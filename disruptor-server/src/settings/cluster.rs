@@ -225,11 +225,13 @@ impl ClusterSettings {
     /// can't work. The problems' JSON pointers are relative to `server.cluster`.
     pub(crate) fn check(&self, options: &ClusterOptions) -> Vec<Problem> {
         let mut problems = Vec::new();
+        // Without a configured `url`, the server's default address stands in for the checks.
         let url = with_scheme(self.url.as_deref().unwrap_or(super::ADDRESS), "http");
         problems.extend(url_problem(&url));
         problems.extend(bootstrap_problem(options));
         let settings = self.with_placeholders(options);
-        // Replication and gossip share settings, so at most one of them reports a problem.
+        // Replication and gossip share settings. Ask gossip only if replication finds nothing, so that no
+        // mistake is reported twice.
         let refusal = settings.replication_problem(options, &url).or_else(|| settings.gossip_problem(&url));
         problems.extend(refusal);
         problems
@@ -239,7 +241,7 @@ impl ClusterSettings {
     fn replication_problem(&self, options: &ClusterOptions, url: &str) -> Option<Problem> {
         let error = self.check_replication(options, url).err()?;
         let key = match error {
-            // The configuration has another key for this setting.
+            // The setting that replication calls `cluster` is called `name` in the configuration.
             disruptor_cluster::Error::Setting { setting: "cluster", .. } => "name",
             disruptor_cluster::Error::Setting { setting, .. } => setting,
             _ => return None,
@@ -250,6 +252,8 @@ impl ClusterSettings {
     /// Returns the first problem for which gossip would refuse to start.
     fn gossip_problem(&self, url: &str) -> Option<Problem> {
         let error = self.for_gossip(url).and_then(|gossip| gossip.check()).err()?;
+        // Two errors name no setting, and concern `secrets`: one is too short, or there is none although the
+        // address isn't loopback. The check of replication has already refused an invalid node name.
         let key = match error {
             membership::Error::Setting { setting, .. } => setting,
             _ => "secrets",
@@ -261,9 +265,11 @@ impl ClusterSettings {
     fn with_placeholders(&self, options: &ClusterOptions) -> Self {
         let mut settings = self.clone();
         if let Some(peers) = &options.peers {
-            // All servers can share a file, and get their names from `--node`.
+            // All servers may share one configuration file without `node`, and get their names from `--node`.
+            // Any name in `peers` will do for the check.
             settings.node = settings.node.or_else(|| peers.keys().next().cloned());
-            // A start would use the server's address in `peers`, but a check looks up no host names.
+            // A starting server would advertise its address in `peers`. That may be a host name, and a check
+            // looks up none, so use a loopback address instead.
             settings.advertise = settings.advertise.or(Some(([127, 0, 0, 1], 7946).into()));
         }
         settings
@@ -272,15 +278,17 @@ impl ClusterSettings {
     /// Checks the settings for Raft if there are `peers`, and otherwise those for NATS.
     fn check_replication(&self, options: &ClusterOptions, url: &str) -> Result<(), disruptor_cluster::Error> {
         let Some(peers) = &options.peers else { return self.for_nats(url).check() };
+        // The check opens no files, so the directory doesn't matter.
         match self.for_raft(options, peers, url, Path::new("")) {
             Ok(raft) => raft.check(),
-            // The check of gossip reports an invalid secret.
+            // `for_raft` fails only for an invalid secret, which `gossip_problem` reports.
             Err(_) => Ok(()),
         }
     }
 
     /// Returns the settings as JSON without secrets.
     pub(crate) fn to_shown(&self) -> serde_json::Value {
+        // A `Secret` serializes as `***`, so only the logins in the NATS URLs need hiding here.
         let nats = self.nats.iter().map(|address| hide_login(address)).collect();
         serde_json::json!(Self { nats, ..self.clone() })
     }
@@ -324,7 +332,8 @@ impl ClusterSettings {
             .collect()
     }
 
-    /// Returns the settings for Raft, for a server that clients reach at `url`.
+    /// Returns the settings for Raft, for a server that clients reach at `url`. `peers` are the configured
+    /// ones, or else those with which the server migrates, or has migrated, from NATS.
     pub(crate) fn for_raft(
         &self,
         options: &ClusterOptions,
@@ -338,14 +347,16 @@ impl ClusterSettings {
         // Peers couldn't find a random port, so with port 0, Raft listens at its address in `peers`.
         raft.bind = self.bind.filter(|it| it.port() != 0);
         raft.url = url.to_owned();
-        // Without configured peers, the option may be left over from NATS, where it means something else.
+        // If `peers` isn't configured, the server comes from NATS. Ignore its `bootstrap_expect`, which there
+        // applied to creating a pipeline, and not to founding a cluster.
         raft.bootstrap_expect = if options.peers.is_some() { options.bootstrap_expect } else { None };
         raft.secrets =
             self.secrets.iter().map(|it| membership::Secret::new(it.reveal())).collect::<Result<_, _>>()?;
         Ok(raft)
     }
 
-    /// Makes gossip use the addresses that Raft uses. `own` is this server's address in the peers.
+    /// Makes gossip use the addresses that Raft uses, and adds the other peers to its seeds. `own` is this
+    /// server's address in the peers.
     pub(crate) fn gossip_with_peers(&mut self, raft: &RaftSettings, own: SocketAddr) {
         self.bind = raft.bind.or(Some(own));
         self.advertise = self.advertise.or(Some(own));

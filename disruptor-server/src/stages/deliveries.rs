@@ -3,6 +3,8 @@
 //! Every event gets an id that identifies its origin. A pipeline deduplicates against the ids of its last
 //! 100,000 events, so events that are resent after a crash aren't published twice. To stay within that
 //! window, the stage's position is stored well before the target has accepted that many events.
+//!
+//! The *source* is the stage's own pipeline, and a *target* is a pipeline that gets its events.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,8 +28,9 @@ pub(super) struct Deliveries {
     targets: BTreeMap<String, Target>,
     /// The number of pending bytes.
     size: usize,
-    /// Whether the position was stored after a delivery in this run. Until then, the events may be resent
-    /// ones, which are further back in a target's window than their receipt shows.
+    /// Whether the position was stored after a delivery in this run. Until then, the events may be duplicates
+    /// that are resent after a restart. A target accepted those earlier, so their ids are closer to leaving
+    /// its window than `first_unstored` shows.
     has_stored_a_delivery: bool,
 }
 
@@ -35,7 +38,8 @@ pub(super) struct Deliveries {
 struct Target {
     inlet: Option<Inlet>,
     waiting: Vec<Delivery>,
-    /// The ids of the events that have arrived since all targets last had theirs.
+    /// The ids of the events that this target has got since `Deliveries::send` last succeeded for all
+    /// targets.
     ahead: Vec<String>,
     /// The target's sequence of the first event since the stage's position was stored.
     first_unstored: Option<Sequence>,
@@ -86,9 +90,9 @@ impl Deliveries {
         target.last_waiting_in_source = Some(event.sequence);
     }
 
-    /// Whether this event was already delivered to the target. The target's own deduplication isn't enough: a
-    /// batch is retried for as long as any other target fails, and this target may forget the ids in the
-    /// meantime.
+    /// Whether the event with this sequence in the source was already delivered to the target. The target's
+    /// own deduplication isn't enough: a batch is retried for as long as any other target fails, and this
+    /// target may forget the ids in the meantime.
     pub(super) fn has_delivered(&self, target: &str, sequence: Sequence) -> bool {
         self.targets.get(target).is_some_and(|target| target.last_delivered_in_source >= Some(sequence))
     }
@@ -104,7 +108,8 @@ impl Deliveries {
         self.targets.iter().flat_map(|(name, target)| target.ahead.iter().map(move |id| (&**name, &**id)))
     }
 
-    /// Resolves the pipelines that have pending events, or reports which one is missing.
+    /// Gets an inlet, which is a handle for publishing, for each target that has pending events. If a target
+    /// is missing, this fails with `Wait`, so that the batch is retried without limit.
     pub(super) fn find_targets(&mut self) -> Result<(), Failure> {
         for (name, target) in self.targets.iter_mut().filter(|(_, target)| !target.waiting.is_empty()) {
             if target.inlet.is_none() {
@@ -134,6 +139,7 @@ impl Deliveries {
                 target.send(name, &self.neighbours)?;
             }
         }
+        // Every target has its events, so there is no partial delivery to remember for a retry.
         for target in self.targets.values_mut() {
             target.ahead.clear();
         }
@@ -159,8 +165,8 @@ impl Deliveries {
 
     /// Records that the stage's position was stored.
     pub(super) fn stored(&mut self) {
-        // `must_store` asks for a store right after the first delivery since the start. An earlier store must
-        // not count as that one.
+        // Only a store that follows a delivery sets the flag. Until it is set, `must_store` asks for a store
+        // right after any delivery, because the first events after a start may be resent ones.
         if self.has_unstored_deliveries() {
             self.has_stored_a_delivery = true;
         }
@@ -183,9 +189,11 @@ impl Target {
         let inlet = self.inlet.as_mut().expect("`find_targets` has resolved each target with waiting events");
         let published = inlet.publish(self.waiting.iter().map(Delivery::message));
         if published.is_err() {
-            // The target may have been opened again, after a change of its definition or of its leader.
+            // Drop the inlet, so that the retry gets a new one. The target may have been opened again, after
+            // a change of its definition or of its leader.
             self.inlet = None;
         }
+        // This server has only a standby of the target, so the relay sends the events to the target's leader.
         if published == Err(InletError::Refused(PublishError::Standby))
             && let Some(relay) = neighbours.relay.get()
         {
@@ -203,10 +211,13 @@ impl Target {
             }
             Err(error) => {
                 if error == InletError::Refused(PublishError::Closed) {
-                    // The target may be recreated under the same name, and then has other sequences.
+                    // Forget this sequence of the target. The target may be recreated under the same name,
+                    // and its new sequences couldn't be compared with this one.
                     self.first_unstored = None;
                 }
                 let reason = format!("cannot publish to the pipeline `{name}`: {error}");
+                // Events that can never be published, such as oversized ones, fail with `Event`, which leads
+                // to a dead letter. `Wait` retries the batch without limit.
                 Err(if error.is_lasting() { Failure::Event(reason) } else { Failure::Wait(reason) })
             }
         }
@@ -218,7 +229,8 @@ impl Target {
         self.first_unstored.get_or_insert(first_in_target);
         self.last_in_target = last_in_target;
         self.last_delivered_in_source = self.last_waiting_in_source;
-        // If another target fails, these events must not be sent here again.
+        // Remember the ids in `ahead`. If another target fails, the retry must not send these events here
+        // again.
         self.ahead.extend(self.waiting.drain(..).map(|delivery| delivery.id));
     }
 }

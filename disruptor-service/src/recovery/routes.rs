@@ -1,7 +1,8 @@
 //! Notices a build that computes other shard keys, although its declaration names the same field.
 //!
 //! A snapshot holds a few recent inputs, and the worker that each of them reaches. A later build routes the
-//! same inputs. Only plain stages run for this, so it covers the shards that follow no stateful stage.
+//! same inputs. Only *plain* stages, which have no state and no effects, run for this. So it covers only the
+//! shards whose upstream stages are all plain.
 
 use std::ops::Range;
 
@@ -44,6 +45,7 @@ fn routing_stages<D: Declaration>() -> Vec<usize> {
 }
 
 /// Converts a row, which is an index into the topology, to the index of the same stage in `D::STAGES`.
+/// Returns `None` for the built-in stages `journal` and `replicate`, which `D::STAGES` leaves out.
 fn stage_of<D: Declaration>(row: usize) -> Option<usize> {
     let name = D::TOPOLOGY.stages[row].name.trim_start_matches("r#");
     D::STAGES.iter().position(|stage| stage.name == name)
@@ -64,7 +66,8 @@ fn upstream_rows<D: Declaration>(row: usize) -> Vec<usize> {
 }
 
 /// Returns the inputs to sample for a snapshot that ends at `next`: distinct calls from the entries before
-/// it, filled up with the `previous` snapshot's samples. `skipped` lists the inputs that must not run.
+/// it, filled up with the `previous` snapshot's samples. `skipped` has the sequences of calls that must not
+/// run. The result is empty if the service has no shard that can be checked.
 pub(crate) fn recent_inputs<D: Declaration>(
     log: &impl Source,
     next: Sequence,
@@ -77,6 +80,7 @@ pub(crate) fn recent_inputs<D: Declaration>(
     }
     let mut look_back = SAMPLED_ENTRIES;
     loop {
+        // The range may begin before the log does. The search then starts at the log's first entry.
         add_logged_inputs(&mut inputs, log, (next - look_back)..next, skipped)?;
         for sample in previous {
             add_input(&mut inputs, &sample.input);
@@ -85,7 +89,7 @@ pub(crate) fn recent_inputs<D: Declaration>(
         if !inputs.is_empty() || has_searched_whole_log {
             return Ok(inputs);
         }
-        // The last entries may all be ticks, so look further back until there is a call.
+        // The last entries may have no call, for example if they only fire timers. So look further back.
         look_back = look_back.saturating_mul(16);
     }
 }
@@ -126,6 +130,8 @@ pub(crate) fn sample<D: Declaration>(
     manifest: &Manifest,
     inputs: Vec<Vec<u8>>,
 ) -> Vec<Sample> {
+    // The router runs only the stages that decide which workers get a call. There is none if no shard can be
+    // checked, or if one of those stages can't be created in this process.
     let Some(mut router) = Machine::router(recipe, &routing_stages::<D>()) else { return Vec::new() };
     let route = |input: Vec<u8>| {
         let workers = router.route(&input).into_iter();
@@ -146,8 +152,9 @@ pub(super) fn rerouted<D: Declaration>(
     let stages = routing_stages::<D>();
     let mut rerouted = Vec::new();
     let Some(mut router) = Machine::router(recipe, &stages) else { return rerouted };
-    // A sample has each shard's id in the manifest, while the router returns its name in this build. Their
-    // workers are comparable if both mean the same shard, and it wasn't resharded since the snapshot.
+    // A sample names a shard by its `id` in the manifest, and the router by its `name` in this build. The
+    // recorded worker and the new one can be compared only if `id` and `name` mean the same shard, and that
+    // shard wasn't resharded since the snapshot.
     let is_comparable = |id: &str, name: &str| {
         let mut with_id = manifest.stages.iter().filter(|stage| stage.id == id);
         with_id.any(|stage| has_name(stage, name, config) && has_same_workers(stage, snapshot))

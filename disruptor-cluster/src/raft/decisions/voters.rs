@@ -1,8 +1,12 @@
 //! Which replicas a leader makes voters. openraft carries each change out, by joint consensus.
 //!
-//! A cluster keeps its size: an absent server loses its vote only if the voters are an even number, as they
-//! are once a new server has joined in its place. The others then tolerate as many failures without it, so
-//! any majority of the servers still works. The list of pipelines decides this, and the pipelines follow it.
+//! A *group* is the replicas of one pipeline, or those of the cluster's list of pipelines. Its *members* are
+//! voters and *learners*, which get the entries but don't vote. A member is *present* if it leads or follows
+//! the leader now, and otherwise *absent*. It is *gone* once it has been absent for `MAX_ABSENCE`.
+//!
+//! A cluster keeps its size: an absent server loses its vote only if the number of voters is even, as it is
+//! once a new server has joined in its place. Three voters survive as many failures as four, so any majority
+//! of the servers still works. The group of the list decides this, and the pipelines' groups follow it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -22,6 +26,7 @@ pub(crate) struct Present {
     pub(crate) member: Member,
     /// Whether it has caught up, and has all the application's data.
     pub(crate) may_vote: bool,
+    /// Whether it has asked to leave the group.
     pub(crate) leaves: bool,
 }
 
@@ -37,7 +42,7 @@ pub(crate) struct Facts<'a> {
 #[derive(Clone, Copy)]
 pub(crate) enum GroupRole<'a> {
     List,
-    /// With the list's members, unless they are changing.
+    /// A pipeline's group. This holds the members of the list's group, or `None` while those are changing.
     Pipeline(Option<&'a Members>),
 }
 
@@ -55,6 +60,7 @@ impl Members {
 }
 
 impl Facts<'_> {
+    /// Returns the present replicas that haven't asked to leave.
     fn staying(&self) -> impl Iterator<Item = (ReplicaId, &Present)> {
         self.present.iter().filter(|(_, it)| !it.leaves).map(|(id, it)| (*id, it))
     }
@@ -63,7 +69,8 @@ impl Facts<'_> {
     /// replicas as learners, changes the voters, and removes the learners that are of no use.
     pub(crate) fn plan(&self) -> Option<ChangeMembers<ReplicaId, Member>> {
         let [voters] = &self.members.voters[..] else {
-            // There are two sets of voters, so an earlier leader has left its change half done.
+            // There are two sets of voters, the old and the new, so an earlier leader has left its change
+            // half done. Finish it, by keeping only the new set.
             return self.members.voters.last().cloned().map(ChangeMembers::ReplaceAllVoters);
         };
         let unrecorded = self.unrecorded_replicas();
@@ -107,7 +114,8 @@ impl Facts<'_> {
         learners.filter(|id| self.is_useless(*id)).collect()
     }
 
-    /// Whether a learner leaves, or is absent and has either been replaced on its server or long been gone.
+    /// Whether a learner should be removed. A present one is removed if it has asked to leave. An absent one
+    /// is removed if another replica runs on its server now, or if it is gone.
     fn is_useless(&self, learner: ReplicaId) -> bool {
         if let Some(present) = self.present.get(&learner) {
             return present.leaves;
@@ -120,7 +128,8 @@ impl Facts<'_> {
     /// Promotes at most one learner, by adding it to `voters`.
     fn add_voter(&self, voters: &mut BTreeSet<ReplicaId>) {
         let Some((id, learner)) = self.staying().find(|(_, it)| self.may_promote(it, voters)) else { return };
-        // A server that has lost its data returns as another replica, which replaces its absent voter.
+        // A server that has lost its data returns as a replica with a new id. Remove the absent voter that
+        // the server had before, if any, so that the server has only one vote.
         voters.retain(|voter| !self.members.all[voter].is_same_server(&learner.member));
         voters.insert(id);
     }
@@ -136,8 +145,9 @@ impl Facts<'_> {
             return false;
         }
         let replaces_absent_voter = voters.iter().any(|voter| self.members.all[voter].is_same_server(server));
-        // The list of pipelines can spare an absent voter only while its number of voters is even. A new
-        // server would make that number odd, so it waits for the removal.
+        // Replacing a voter keeps the number of voters, so it is always allowed. A new server must wait if an
+        // absent voter is about to be removed. That removal needs an even number of voters, and adding the
+        // server first would make the number odd.
         replaces_absent_voter || !self.awaits_removal(voters)
     }
 
@@ -146,7 +156,8 @@ impl Facts<'_> {
         voters.iter().filter_map(|id| self.present.get(id)).any(|voter| voter.member.is_same_server(server))
     }
 
-    /// Whether a voter is absent, and the group can spare one.
+    /// Whether an absent voter is about to be removed: there is one, and this group is the list of pipelines
+    /// with an even number of voters above three.
     fn awaits_removal(&self, voters: &BTreeSet<ReplicaId>) -> bool {
         self.has_spare(voters) && voters.iter().any(|id| !self.present.contains_key(id))
     }
@@ -162,7 +173,8 @@ impl Facts<'_> {
 
     /// Whether the absent voter on this server may be removed from `voters`.
     fn may_remove_absent(&self, server: &Member, voters: &BTreeSet<ReplicaId>) -> bool {
-        // If the server has a present voter too, the absent one is a second vote from an earlier release.
+        // If the server has a present voter too, the absent one is a second vote, which only an earlier
+        // release could have given it. It can always go.
         if self.has_present_voter_on(server, voters) {
             return true;
         }
@@ -172,6 +184,7 @@ impl Facts<'_> {
             GroupRole::Pipeline(None) => false,
             GroupRole::Pipeline(Some(list)) => {
                 let is_dropped_by_list = !list.has_voter_on(server);
+                // Keep at least three voters, or as many as the list has if that is fewer.
                 let fewest_voters = MIN_VOTERS.min(list.voting().count());
                 is_dropped_by_list && voters.len() > fewest_voters
             }

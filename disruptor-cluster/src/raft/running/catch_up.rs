@@ -1,7 +1,9 @@
 //! Finishes a catch-up that a crash or a change of leader has interrupted.
 //!
-//! A partial replica takes no entries. The leader usually sends another snapshot, but a new leader may still
-//! have the entries that follow this replica's log, and then sends none.
+//! In a *catch-up*, a replica that is far behind copies the leader's stream. A snapshot from the leader
+//! starts it. Until the copy is complete, the replica is *partial*, and accepts no entries of Raft's log.
+//! After an interruption, the leader usually sends another snapshot. But a new leader may still have the
+//! entries that follow this replica's log, and then sends no snapshot.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -20,9 +22,12 @@ impl Replica {
     /// first. Returns once the replica is complete, or has been ordered to start again with an empty stream.
     pub(crate) async fn finish_catch_up(self: Arc<Self>) {
         while self.machine.state().is_partial {
+            // Give the leader time to send a snapshot.
             tokio::time::sleep(SNAPSHOT_TIMEOUT).await;
             // Whatever fails here, the next turn tries again.
             let Ok(leader) = self.leader() else { continue };
+            // Connect to the leader's replica, from which the stream is copied. `history` is the id of this
+            // replica's Raft log, which each request for the copy must name.
             let Ok(origin) = self.origin(leader.member.disk, self.history()).await else { continue };
             if self.has_got_snapshot() {
                 continue;
@@ -37,16 +42,19 @@ impl Replica {
     /// instead ordered the replica to start again with an empty stream.
     async fn install_copy(&self, origin: &Origin) -> ControlFlow<()> {
         tracing::debug!(group = self.key.name, "finishing a catch-up without a snapshot");
-        // While `installing` is set, the replica refuses snapshots.
+        // While `installing` is set, the replica refuses snapshots. Its value is the end of the leader's
+        // events, for reporting the lag. This stream's own end stands in until the copy learns the leader's.
         self.machine.state().installing = Some(self.machine.stream.committed());
         let is_copied = origin.copy_to(&self.machine).await.is_ok();
         if is_copied {
-            // If this fails, the replica stays partial, and the caller tries again.
+            // Sync the copy and clear `is_partial`, on a thread that may wait for the disk. If this fails,
+            // the replica stays partial, and the caller tries again.
             let _ = self.machine.unblock(Shared::end_catch_up).await;
         }
         let mut state = self.machine.state();
         state.installing = None;
-        // The copy has set `restart_at` if the leader's events begin after the end of this stream.
+        // The copy has set `restart_at` if the leader's events begin after the end of this stream. That gap
+        // can't be filled, so this stream is moved aside, and an empty one begins at `first`.
         let Some(first) = state.restart_at else { return ControlFlow::Continue(()) };
         self.order(Order::Reopen(Repair::Restart(first)));
         ControlFlow::Break(())

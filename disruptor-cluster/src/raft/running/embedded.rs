@@ -1,4 +1,8 @@
 //! A node on a thread of its own, with blocking methods.
+//!
+//! A *node* is this server's part of the Raft cluster, with all its replicas. The *list* is the cluster's
+//! list of pipelines, which is a replicated stream with the key `Key::REGISTRY`. A *job* is blocking work,
+//! such as a sync, that the node runs on a pool of threads.
 
 use std::io;
 use std::net::SocketAddr;
@@ -39,6 +43,7 @@ pub(crate) struct Embedded {
     runtime: Handle,
     /// `None` only while this is dropped.
     node: Option<Arc<Node>>,
+    /// The handle of this node's replica of the list. `None` after `leave`.
     list: Mutex<Option<Replication>>,
     thread: Mutex<Option<Thread>>,
 }
@@ -75,7 +80,8 @@ impl Thread {
     fn stop_and_wait(self) {
         let Self { stop, has_ended } = self;
         drop(stop);
-        // One of the node's own jobs can't wait, because the thread waits for those jobs.
+        // If one of the node's own jobs calls this, don't wait. The thread waits for its jobs before it ends,
+        // so the two would wait for each other.
         let is_called_by_job = std::thread::current().name() == Some(JOB_THREAD_NAME);
         if !is_called_by_job {
             let _ = has_ended.recv_timeout(2 * CLOSE_TIMEOUT);
@@ -145,6 +151,8 @@ impl Embedded {
         self.node.as_ref().expect("it ends with this value")
     }
 
+    /// Waits for a future on the node's runtime. Tokio panics if that is done from inside another runtime, so
+    /// `outside_runtime` then moves the wait to a separate thread.
     fn block_on<T: Send>(&self, future: impl Future<Output = T> + Send) -> T {
         outside_runtime(|| self.runtime.block_on(future))
     }
@@ -163,6 +171,7 @@ impl Embedded {
         self.node().replicate(key, directory, options, host)
     }
 
+    /// Brings this node's copy of the list up to date. `action` names the caller's purpose, for the error.
     pub(crate) fn refresh_list(&self, action: &'static str) -> Result<(), Error> {
         self.block_on(self.node().refresh_list()).map_err(unavailable(action))
     }
@@ -178,16 +187,19 @@ impl Embedded {
             .map_err(unavailable("declare the pipeline"))
     }
 
+    /// Records in the list that the pipeline with this id is deleted.
     pub(crate) fn put_tombstone(&self, name: &str, id: u64) -> Result<(), Error> {
         self.block_on(self.node().put_tombstone(name, id)).map_err(unavailable("delete the pipeline"))
     }
 
+    /// Waits up to `limit` for the list to change. Returns whether it has changed since the last call.
     pub(crate) fn wait_for_list(&self, limit: Duration) -> bool {
         self.block_on(async { timeout(limit, self.node().wait_for_list()).await.is_ok() })
     }
 
-    /// Returns what an operator must fix: a rival history of the list of pipelines, a reason why other nodes
-    /// can't dial this one, and peers that can't be used.
+    /// Returns what an operator must fix, in this order: a second Raft log for the list that has a leader too
+    /// (`rival`), a reason why other nodes can't connect to this one (`obstacle`), and peers with another
+    /// protocol, another cluster or an unknown host name (`refusals`).
     pub(crate) fn warnings(&self) -> Vec<String> {
         let list = self.node().replica(&Key::REGISTRY).ok();
         let rival = list.and_then(|list| lock(&list.rival).clone()).map(|rival| rival.alert);
@@ -206,19 +218,24 @@ impl Embedded {
     /// closed. Also begins a check of the files beside that stream.
     pub(crate) fn scrub_list(&self) -> Option<Scrub> {
         if let Some(list) = &*lock(&self.list) {
+            // This only asks the replica to check the files beside the stream, and returns at once.
             list.scrub();
         }
         self.node().registry.scrub()
     }
 
+    /// Fails if this node is still joining, or if the list or a pipeline would have no majority without it.
     pub(crate) fn check_leave(&self) -> Result<(), Error> {
         self.block_on(self.node().check_leave()).map_err(unavailable("leave the cluster"))
     }
 
+    /// Like `check_leave`, but on success this node stays marked as leaving, so that other nodes that want to
+    /// leave don't count on its vote.
     pub(crate) fn begin_leave(&self) -> Result<(), Error> {
         self.block_on(self.node().begin_leave()).map_err(unavailable("leave the cluster"))
     }
 
+    /// Removes the named server from the list's voters. Returns false if there is no such voter.
     pub(crate) fn remove_voter(&self, node: &str) -> Result<bool, Error> {
         self.block_on(self.node().remove_voter(node)).map_err(unavailable("remove the server"))
     }
@@ -229,6 +246,7 @@ impl Embedded {
         confirmed.map(Into::into).map_err(unavailable("act as the leader"))
     }
 
+    /// Sets the function that answers what other nodes send with `request`.
     pub(crate) fn serve(&self, relay: Relay) {
         *lock(&self.node().relay) = Some(relay);
     }
@@ -254,11 +272,13 @@ impl Embedded {
         limit: Duration,
     ) -> Result<Option<Vec<u8>>, Error> {
         let Some(peer) = self.node().endpoint.peers.named(node) else { return Ok(None) };
+        // `number` pairs the request with its reply on the shared connection.
         let (number, reply) = peer.link.begin_call();
         peer.link.send_large(number, &Request::Relay(request.into()));
         let call = async {
             match timeout(limit, reply).await?? {
                 Reply::Relayed(response) => Ok(Some(response.into())),
+                // The other node hasn't called `serve`.
                 Reply::Done => Ok(None),
                 _ => Err(unexpected()),
             }
@@ -287,7 +307,8 @@ impl Embedded {
         self.block_on(self.node().recover(lost)).map_err(unavailable("recover the cluster"))
     }
 
-    /// Gives up the vote on the list of pipelines. Returns false on timeout, and true for any later call.
+    /// Gives up the vote on the list of pipelines. Returns false if that takes longer than `limit`. Only the
+    /// first call does this, and later calls return true at once.
     pub(crate) fn leave(&self, limit: Duration) -> bool {
         let list = lock(&self.list).take();
         list.is_none_or(|list| list.leave(limit))

@@ -1,5 +1,9 @@
 //! Takes the messages of one call to the queue: leaves out the duplicates, and sends the others, in parts if
 //! necessary.
+//!
+//! A *call* here is one call of a `Publisher`'s method. Its events are encoded into the buffer `stored`, and
+//! `ends` gets the end offset of each. A `check` is the condition of a conditional append. `previous` is the
+//! receipt of an earlier event that these events must follow, and which a journal failure may have lost.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -30,6 +34,7 @@ impl Publisher {
         mut check: Option<Check<'_>>,
     ) -> Result<Receipt, PublishError> {
         let Self { core, inlet, stored, ends, digests, .. } = self;
+        // A digest is a hash of a message. The digests show whether a retry has the same events as before.
         digests.clear();
         digests.extend(messages.clone().map(|message| message.digest()));
         let encoder = Encoder::begin(core, stored, ends)?;
@@ -41,20 +46,26 @@ impl Publisher {
         let new_key = key_after(key, duplicates);
         let new_digests = &digests[duplicates..];
         if !new_digests.is_empty() {
+            // Reserve memory for the new events' ids. If there is none, only ids that have expired may be
+            // evicted.
             ids.make_room(|| core.end_of_id_window())?;
         }
         encoder.encode_with_key(new_key, messages.skip(duplicates), new_digests.len())?;
 
         if duplicates > 0 && ends.is_empty() {
-            // All events are duplicates, so the condition isn't checked.
+            // An earlier attempt has stored all events, so skip the condition. Those very events may have
+            // made it false, and the retry must succeed anyway.
             check = None;
         }
         let waits = false;
+        // If an earlier attempt has stored some of the events, `continuing` makes the condition expect the
+        // last of those.
         let Sent { epoch, first } = match check {
             Some(check) => check.continuing(last_duplicate).send(stored, ends)?,
             None => inlet.send(core, stored, ends, waits, previous)?,
         };
         if let Some(first) = first {
+            // Remember the new events under the key, so that a retry finds them.
             ids.add_to_key(new_key, first, new_digests);
         }
         Ok(Receipt::new(core, epoch, first, ends.len(), last_duplicate))
@@ -76,11 +87,14 @@ impl Publisher {
             // A timer's event was accepted earlier, so only the size of a segment limits it.
             encoder.max_bytes = core.max_storable_bytes();
         }
+        // `ids` collects the new ids of this call. It locks the stream's ids from the first message that has
+        // an id until the events are queued, so that no other publisher adds the same id meanwhile.
         let mut ids =
             CallIds { core, new: Vec::new(), later: BTreeSet::new(), locked: None, last_duplicate: None };
         encoder.encode_new(messages, &mut ids)?;
         ids.make_room()?;
 
+        // `options.ring` is the number of events that the queue holds.
         let exceeds_queue = ends.len() > core.options.ring;
         if waits && exceeds_queue {
             assert!(check.is_none(), "a conditional append never waits");
@@ -89,7 +103,8 @@ impl Publisher {
 
         let last_duplicate = ids.last_duplicate;
         if last_duplicate.is_some() && ends.is_empty() {
-            // All events are duplicates, so the condition isn't checked.
+            // The stream has all events already, so skip the condition. Those very events may have made it
+            // false, and a retry must succeed anyway.
             check = None;
         }
         let Sent { epoch, first } = match check {
@@ -122,8 +137,9 @@ fn send_in_parts(
         let Sent { epoch, first } =
             inlet.with_queue(core, waits, previous, |queue| core.append_copy(queue, part, is_atomic))?;
         let part_events = part.ends.len();
-        // Add this part's ids now, because the part may be stored even if a later one fails. If the journal
-        // loses the part, its recovery waits for the lock on `ids`, and then removes them again.
+        // Add this part's ids to the stream's now, because the part may be stored even if a later one fails.
+        // If the journal loses the part, the journal's recovery waits for the lock that `ids` holds, and then
+        // removes these ids again.
         ids.add_part(sent_events..sent_events + part_events, first);
         sent_events += part_events;
         let end = first + part_events as Sequence;
@@ -143,8 +159,8 @@ fn receipt_of_parts(core: &Arc<StreamCore>, epoch: usize, end: Sequence, events:
 /// Returns the key for the rest of a call, without its first `skipped` events.
 #[inline]
 fn key_after(key: IdempotencyKey<'_>, skipped: usize) -> IdempotencyKey<'_> {
-    // The key must still say whether more events follow the call. `of_event` keeps that only for a call's
-    // last event, so pretend that the call ends with the first remaining event.
+    // A key also says whether more events follow the call, and the new key must keep that. `of_event` keeps
+    // it only for a call's last event, so pretend that the event at index `skipped` is the last one.
     let call_events = skipped + 1;
     key.of_event(skipped, call_events)
 }

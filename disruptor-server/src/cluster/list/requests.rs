@@ -1,4 +1,9 @@
 //! Creating, changing and deleting replicated pipelines.
+//!
+//! The *list* is the cluster's shared list of pipelines. A `Slot` is one name's place in the list, as it was
+//! read. It is vacant, records a deletion, or holds a pipeline's entry (a `Listing`). A *local* pipeline
+//! exists on one server only, and isn't in the list. The *change lock* lets one thread of this server at a
+//! time create, change or delete a pipeline.
 
 use std::sync::Arc;
 use std::thread;
@@ -55,11 +60,14 @@ impl Cluster {
             return Err(Refusal::Conflict(Problem::new(text).help("choose another name, or delete it")));
         }
         let Declared { listing, is_new } = self.declare(definition, Creator::Operator)?;
+        // Unlock before `announce`, which waits for the other servers to act on the change. Two servers that
+        // announce to each other would otherwise wait for each other's lock.
         drop(one_at_a_time);
         if is_new {
             self.announce(name);
         }
         let hosted = self.wait_for_leader(name)?;
+        // `stored` returns a definition as the text that the list stores.
         Ok(if listing.definition != stored(definition)? {
             Created::Other(hosted)
         } else if is_new {
@@ -75,12 +83,15 @@ impl Cluster {
         let name = &definition.name;
         let new = self.new_listing(&stored(definition)?);
         loop {
-            // If this server has a replica whose entry is missing from the list, `settle` restores the entry.
+            // `settle` reads the name's slot, after it has made this server's replica and the list agree. For
+            // example, it restores the entry if this server has a replica that the list lacks.
             let slot = self.settle(name)?;
             if let Some(listed) = slot.listing() {
+                // `new` has a random id, so only this call can have written an entry with that id.
                 let was_written_by_this_call = listed.id == new.id;
                 return Ok(Declared { listing: listed.clone(), is_new: was_written_by_this_call });
             }
+            // Both checks fail if another server, or this one, may already have data under this name.
             self.ensure_bootstrapped(definition, creator)?;
             self.ensure_unused(name, &slot)?;
             // Whichever server writes the entry, the next iteration reads it back.
@@ -88,14 +99,17 @@ impl Cluster {
         }
     }
 
-    /// Creates a new pipeline's log, and writes its entry unless the slot has changed since it was read. If
-    /// the entry isn't known to be stored, the log is queued for removal.
+    /// Creates a new pipeline's log in NATS (a no-op with Raft), and writes the pipeline's entry unless the
+    /// slot has changed since it was read. If the entry isn't known to be stored, the log is queued for
+    /// removal.
     fn try_declare(&self, name: &str, new: &Listing, slot: &Slot) -> Result<(), Error> {
         // Create the log first, so that nothing is declared if NATS has no room for the log.
         let created = self.backend().create_log(name, new.id);
         let written = created.and_then(|()| self.backend().put_listing(name, new, slot));
         let is_stored = matches!(written, Ok(true));
         if !is_stored {
+            // After an error, the entry may be stored anyway. That is safe, because the removal checks the
+            // list first, and keeps the log of a listed pipeline.
             lock(&self.state).unused_logs.insert((name.to_owned(), new.id));
         }
         written.map(|_| ())
@@ -109,8 +123,8 @@ impl Cluster {
         listing
     }
 
-    /// Rejects a name that has no pipeline in the list, if a server still has a replica with that name. That
-    /// server is about to restore the missing entry.
+    /// Fails if any server still has a replica with this name, although the list has no pipeline for the
+    /// name. That server is about to restore the missing entry, so a new pipeline must not take the name.
     pub(super) fn ensure_unused(&self, name: &str, slot: &Slot) -> Result<(), Refusal> {
         let members = self.membership.members();
         if self.has(name) {
@@ -153,15 +167,21 @@ impl Cluster {
         } else {
             self.change_listing(name, &text, original)?;
         }
+        // Make this server's replica follow the new entry.
         self.settle(name)?;
+        // Unlock before `announce`, which waits for the other servers to act on the change. Two servers that
+        // announce to each other would otherwise wait for each other's lock.
         drop(one_at_a_time);
         self.announce(name);
         self.wait_for_leader(name)
     }
 
-    /// Writes a new definition to the pipeline's entry. The caller holds the change lock.
+    /// Writes the definition `text` to the pipeline's entry. Fails if the pipeline was recreated or changed
+    /// since the client read `original`, unless it was only changed to `text`. The caller holds the change
+    /// lock.
     fn change_listing(&self, name: &str, text: &str, original: Option<&Original>) -> Result<(), Refusal> {
         loop {
+            // `settle` makes this server's replica and the list agree, and returns the name's slot.
             let slot = self.settle(name)?;
             let known = slot.listing().ok_or_else(Refusal::deleted_meanwhile)?;
             let instance = Some(Instance::Replicated(known.id));
@@ -193,15 +213,17 @@ impl Cluster {
         // created a new pipeline with the same name in the meantime.
         let Some(own) = self.record(name) else { return Ok(false) };
         self.ensure_running()?;
-        // This read also checks that the list responds. A deletion that is sent to an unresponsive list could
-        // take effect later, after the client was told that it failed.
+        // `was_recreated` reads the list, and so also checks that the list responds. A deletion that is sent
+        // to an unresponsive list could take effect later, after the client was told that it failed.
         if self.was_recreated(name, own.listing.id)? {
-            // This server's replica is outdated. Reporting success would tell the client that the name is
-            // free, although the new pipeline has it.
+            // This server's replica is outdated, so `settle` brings it in line with the list. Don't report
+            // success: the client would think that the name is free, although the new pipeline has it.
             self.settle(name)?;
             return Err(Refusal::Later(Problem::new("the pipeline has just been recreated")));
         }
         self.erase(name, own.listing.id)?;
+        // Unlock before `announce`, which waits for the other servers to act on the change. Two servers that
+        // announce to each other would otherwise wait for each other's lock.
         drop(one_at_a_time);
         self.announce(name);
         Ok(true)

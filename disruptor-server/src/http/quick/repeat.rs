@@ -1,6 +1,10 @@
-//! Most clients repeat the head of a call, apart from its key and its length. Once such a head has passed all
-//! checks, its repetitions skip the parser and those checks, until the settings change. A call that isn't
-//! accepted at once takes the usual way, which finds the reason. `guard.rs` says which checks still run.
+//! A shortcut for calls to a service. A request's *head* is its request line and its headers. Most clients
+//! send the same head with each call, apart from the idempotency key and the length. Once such a head has
+//! passed all checks, its repetitions skip the parser and those checks, until the settings change. A call
+//! that isn't accepted at once takes the usual way, which finds the reason. `guard.rs` says which checks
+//! still run.
+//!
+//! In this file, `read` is the bytes that the connection has received and not yet handled.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -34,7 +38,8 @@ const PLAIN_HEADERS: [&str; 8] = [
     "user-agent",
 ];
 
-/// A connection keeps two heads without a reservation.
+/// The largest head that is remembered. It is small, because a connection keeps two heads without reserving
+/// memory for them.
 const MAX_HEAD_BYTES: usize = 1 << 10;
 
 /// What a connection knows of its earlier calls.
@@ -70,11 +75,13 @@ impl Repeats {
         self.proposed = head;
     }
 
-    /// Call this once the newest request is in this server's log, which shows that it has passed all checks.
-    /// Later calls with the head from `propose` may then skip them.
+    /// Lets later calls with the head from `propose` skip the checks. Call this once the newest request has
+    /// been appended to the service's log on this server, which shows that it has passed all checks.
     pub(super) fn confirm(&mut self) {
         if let Some((head, policy)) = self.proposed.take() {
             let credential = str::from_utf8(&head.text[head.credential.clone()]).unwrap_or_default();
+            // The pass remembers who the caller is. There is none if the credential has expired since the
+            // checks.
             if let Some(pass) = Pass::new(policy, credential, &head.service) {
                 self.checked = Some((head, pass));
             }
@@ -97,6 +104,7 @@ impl Repeats {
             Some(key) => Some(check_key(key).ok()?),
             None => None,
         };
+        // The pass is no longer valid once the settings have changed, or the caller's ticket has expired.
         let may_skip_checks = is_small(body, &pass.policy) && needs_no_conversion(body) && pass.is_valid(app);
         if !may_skip_checks {
             return None;
@@ -125,6 +133,7 @@ async fn await_answer(app: &App, replied: impl Future<Output = Result<Vec<u8>, A
 /// Whether a body needs no reservation of memory, and is within the size limit for requests.
 #[inline]
 fn is_small(body: &[u8], policy: &Policy) -> bool {
+    // A body is in memory `COPIES` times. The connection's own reservation covers up to `FREE_BYTES`.
     COPIES * body.len() <= FREE_BYTES && body.len() as u64 <= policy.limits.request.0
 }
 
@@ -200,7 +209,8 @@ impl Head {
 /// Splits `read` into the header value at its start, and what follows. Returns `None` if nothing follows yet.
 #[inline]
 fn split_value(read: &[u8]) -> Option<(&str, &[u8])> {
-    // A value consists of visible ASCII characters. They can't end a header, so the head keeps its structure.
+    // Accept only visible ASCII characters. A value then can't contain a line break, so it can't add a header
+    // that was never checked.
     let value_bytes = read.iter().position(|byte| !byte.is_ascii_graphic())?;
     let (value, after) = read.split_at(value_bytes);
     Some((str::from_utf8(value).ok()?, after))
@@ -230,7 +240,7 @@ fn find_credential(headers: &[httparse::Header<'_>], read: &[u8]) -> Range<usize
 /// Returns the name of the service, if `read` begins with a call.
 fn called_service(read: &[u8]) -> Option<&str> {
     let target = read.strip_prefix(b"POST ")?.split(|byte| *byte == b' ').next()?;
-    // Other requests are recognised before their headers are parsed.
+    // Rule out most other requests cheaply, before the route is looked up and the headers are parsed.
     if !target.ends_with(b"/call") {
         return None;
     }

@@ -67,16 +67,19 @@ impl Beginning {
     /// with this id. `follows` says whether the reader waits for new events.
     pub(super) fn event_before(&self, hosted: &Hosted, follows: bool) -> LastEvent {
         let sequence = self.sequence - 1;
-        // If the reader resumes, `last` is this very event.
+        // An id has the event's time, which tells the event from one of a recreated pipeline. If the reader
+        // resumes, `last` is this very event, and may have the time already.
         let mut time = self.last.and_then(|last| last.time);
         if follows && time.is_none() {
+            // This lookup may have to read a whole segment.
             time = hosted.time_of(sequence);
         }
         LastEvent { sequence, time, instance: hosted.instance }
     }
 }
 
-/// Whether `from` is a sequence or `live`, and not a negative count of the last events.
+/// Whether `from` names an exact first event, as `from=41` and `from=live` do. `from=-10` doesn't: it asks
+/// for up to the last ten events.
 fn has_exact_from(query: &ReadQuery) -> bool {
     query.from.as_ref().is_some_and(|from| !from.starts_with('-'))
 }
@@ -84,6 +87,7 @@ fn has_exact_from(query: &ReadQuery) -> bool {
 /// Returns the event after which the reader resumes. The header takes precedence over the parameter.
 fn parse_last_event(query: &ReadQuery, headers: &HeaderMap) -> Result<Option<LastEvent>, ApiError> {
     let text = match headers.get(LAST_EVENT_ID) {
+        // A header that isn't ASCII becomes "", which then fails to parse.
         Some(header) if !header.is_empty() => Some(header.to_str().unwrap_or_default()),
         _ => query.last_event_id.as_deref(),
     };
@@ -141,8 +145,8 @@ fn search_start(
 ) -> Result<Start, ApiError> {
     let stream = pipeline.stream();
     if key.is_some() {
-        // Building the index can take long, so do it now. Later, the reader would build it while it holds one
-        // of the few permits to run filters.
+        // Building the index can take long, so do it now. Otherwise the reader would build it later, while it
+        // holds one of the few permits to run filters.
         stream.update_index()?;
     }
     let from_sequence = match from {
@@ -154,19 +158,22 @@ fn search_start(
     Ok(later_start(from_sequence, since_sequence, stream.first_sequence()?))
 }
 
-/// Combines the sequences to which `from` and `since` lead. If both are given, the later one usually wins.
+/// Combines the sequences to which `from` and `since` lead. If both are given, the later one wins, unless
+/// `since` excludes no retained event. `oldest` is the first retained event.
 fn later_start(from: Option<Sequence>, since: Option<Sequence>, oldest: Sequence) -> Start {
     match (from, since) {
         (None, None) => Start::First,
         (Some(only), None) | (None, Some(only)) => Start::At(only),
-        // `since` excludes no retained event, so the reader may want removed events too. Keep its `from`, so
-        // that it gets an error if that event is gone.
+        // Every retained event is recent enough for `since`, so removed events may have been too. Don't skip
+        // them silently: keep `from`, so that the reader gets an error if that event is gone.
         (Some(from), Some(since)) if since <= oldest => Start::At(from),
         (Some(from), Some(since)) => Start::At(from.max(since)),
     }
 }
 
 /// Returns the sequence from which a reader gets the last `count` events, or all events if there are fewer.
+/// With a `key`, only that key's events count. In a service's log, only calls count, because readers don't
+/// receive its internal entries.
 fn find_last(pipeline: &Pipeline, key: Option<&str>, count: u64) -> Result<Sequence, ApiError> {
     let stream = pipeline.stream();
     let end = stream.committed();
@@ -188,10 +195,12 @@ fn gone(app: &App, hosted: &Hosted, wanted: Sequence, first: Sequence) -> ApiErr
     ApiError::gone(detail, first).help(format!("{elsewhere}skip the earlier outputs with ?from={first}"))
 }
 
-/// Returns why a service's earliest outputs can be missing, as the words after "because". Returns `None` if
-/// retention is the only possible cause, as it is for any other pipeline.
+/// Returns why a service's earliest outputs can be missing, as the words after "because". Besides retention,
+/// this server may have started the service from a snapshot, and so lack the outputs of earlier calls.
+/// Returns `None` if retention is the only possible cause, as it is for any other pipeline.
 fn cause_of_missing_outputs(app: &App, pipeline: &Pipeline) -> Option<&'static str> {
     let definition = pipeline.spec();
+    // A service consists of two pipelines: its log and its outputs.
     let is_outputs = definition.service.is_some() && !is_log(definition);
     if !is_outputs {
         return None;

@@ -82,6 +82,8 @@ impl<'a> Line<'a> {
             ["PING"] => Some(Self::Ping),
             ["PONG"] => Some(Self::Pong),
             ["INFO" | "+OK", ..] => Some(Self::Notice),
+            // `MSG subject sid [reply-to] total` announces a message, and `HMSG` adds the size of its headers
+            // before the total. The subscription's id and the reply subject aren't needed.
             ["MSG", subject, .., total] => Head::parse(subject, "0", total).map(Self::Message),
             ["HMSG", subject, .., headers, total] => Head::parse(subject, headers, total).map(Self::Message),
             ["-ERR", ..] => {
@@ -110,7 +112,8 @@ pub(super) struct Client {
 }
 
 impl Client {
-    /// Connects and logs in. `tls` is used if the caller or the server requires it.
+    /// Connects and logs in. The connection is encrypted if `needs_tls` is set or the server requires it, and
+    /// only then is `tls` called.
     pub(super) fn connect(
         addresses: &[SocketAddr],
         host: &str,
@@ -136,6 +139,8 @@ impl Client {
             Box::new(socket)
         };
         let mut options = serde_json::to_value(login)?;
+        // Without `verbose`, the server sends no `+OK` for each operation. With `no_responders`, it replies
+        // with the status 503 to a request that has no subscriber.
         for (option, is_on) in [("verbose", false), ("headers", true), ("no_responders", true)] {
             options[option] = is_on.into();
         }
@@ -143,6 +148,7 @@ impl Client {
         let pending = format!("CONNECT {options}\r\n").into_bytes();
         let mut client =
             Self { stream, pending, timeout, sent_at: Instant::now(), max_payload: info.max_payload };
+        // This sends the `CONNECT`, and fails if the server rejects the login.
         client.confirm()?;
         Ok(client)
     }
@@ -152,6 +158,7 @@ impl Client {
     }
 
     pub(super) fn subscribe(&mut self, subject: &str) -> io::Result<()> {
+        // The 1 is the subscription's id. A client subscribes only once, so a fixed id is enough.
         write!(self.pending, "SUB {subject} 1\r\n")?;
         self.confirm()
     }
@@ -170,6 +177,7 @@ impl Client {
 
     /// Sends what is queued, and waits until the server has accepted all of it.
     pub(super) fn confirm(&mut self) -> io::Result<()> {
+        // The server handles operations in order, so an `-ERR` for any of them arrives before the `PONG`.
         self.pending.extend_from_slice(b"PING\r\n");
         self.send()?;
         // Skip any replies until the `PONG` arrives.
@@ -245,6 +253,7 @@ fn read_info(socket: &TcpStream) -> io::Result<Info> {
     info.ok_or_else(|| io::Error::other("it doesn't speak the NATS protocol"))
 }
 
+/// Reads a line, with its line break. A line longer than `MAX_READ_BYTES` fails like a closed connection.
 fn read_line(reader: &mut impl BufRead) -> io::Result<String> {
     let mut line = Vec::new();
     reader.take(MAX_READ_BYTES as u64).read_until(b'\n', &mut line)?;

@@ -1,4 +1,11 @@
 //! The entries that the leader writes for its own stages: ticks, scheduled calls and follow-up calls.
+//!
+//! A *tick* is an entry with a time, which fires the *plain* timers that are due by then. A *scheduled call*
+//! is a timer with an input, which is logged as a call when it is due. A *follow-up call* is one that an
+//! effect makes to its own service, and it waits in the effect's outbox until it is committed.
+//!
+//! The supervisor's thread writes all of these through the `gate`, which admits entries to the log. A *batch*
+//! here is the calls that are written together. Times of type `u64` are nanoseconds since 1970.
 
 use std::time::{Duration, Instant, SystemTime};
 
@@ -23,15 +30,17 @@ const MAX_FOLLOW_UPS: usize = 1_024;
 /// The number of scheduled calls with which a batch starts to grow.
 const MIN_BATCH_CALLS: usize = 8;
 
-/// What is in flight. The methods return how long the supervisor may sleep.
+/// The leader's own entries that are in flight. The methods return how long the supervisor may sleep.
 #[derive(Default)]
 pub(crate) struct OwnCalls {
     /// The last tick.
     tick: Option<Tick>,
+    /// The question to the workers about due scheduled calls, until their answers are taken.
     asked: Option<Asked>,
-    /// The number of scheduled calls that were last written together, and the number of void calls before
-    /// them.
+    /// The number of scheduled calls that were last written together.
     batch_calls: usize,
+    /// How many calls had been void before that batch. A scheduled call is *void* if it was logged, but
+    /// didn't count, because an earlier call of its batch had cancelled it or set an earlier timer.
     void_calls: i64,
     /// For each effect.
     follow_ups: Vec<FollowUps>,
@@ -42,7 +51,8 @@ struct Tick {
     receipt: Receipt,
 }
 
-/// What a marker has asked the workers for: the calls that are due by `until`, after the entries below `end`.
+/// A question to the workers, which reaches them through the ring: which scheduled calls are due by `until`,
+/// once the entries below `end` are processed?
 #[derive(Clone, Copy)]
 struct Asked {
     until: u64,
@@ -96,7 +106,8 @@ impl Changes {
         if self.are_in_flight || has_new_changes {
             leading.wake_after(current_end).unwrap_or(max_sleep)
         } else {
-            // Everything is processed, so `wake_after` would only keep the supervisor from sleeping.
+            // Everything is processed, so `wake_after` would return zero, and the supervisor would never
+            // sleep.
             max_sleep
         }
     }
@@ -127,13 +138,15 @@ impl OwnCalls {
         let now = nanos(SystemTime::now());
         // This doesn't sleep. It makes a new timer wake the supervisor, if it is due before this time.
         ports.sleep_until(now.saturating_add(duration_nanos(max_sleep)));
-        // Read the changes first. If none are in flight, the due times that are read next are up to date.
+        // Read the changes before the due times, because an entry in flight may still set or cancel a timer.
+        // If none is in flight, the due times are up to date.
         let changes = Changes::read(leading);
         let due = ports.due();
         match due.firing(now) {
             None => Ok(Duration::from_nanos(due.first() - now).min(max_sleep)),
             Some(Firing::Tick(at)) => {
-                // A tick that is in flight may fire the timer already.
+                // Write no second tick if the last one may still be unprocessed, and is late enough to fire
+                // the first plain timer.
                 let is_tick_in_flight = changes.are_in_flight && self.last_tick_reaches(due.plain);
                 if !is_tick_in_flight {
                     self.write_tick(leading, at);
@@ -161,10 +174,12 @@ impl OwnCalls {
         max_sleep: Duration,
     ) -> Result<Duration, Failure> {
         if changes.are_in_flight {
-            // Wait for the changes, because one may cancel the calls. The wait ends, because the gate admits
-            // no call that must come after an overdue scheduled call.
+            // Wait until the entries in flight are processed, because one may cancel the scheduled calls. New
+            // calls can't prolong this wait, because the gate holds back those that arrive after a scheduled
+            // call is due.
             return Ok(changes.wake_when_processed(leading, max_sleep));
         }
+        // Without an answer yet, sleep. A worker wakes the supervisor when it answers.
         let Some(calls) = self.take_due_calls(leading, now, changes.end) else { return Ok(max_sleep) };
         match leading.gate.append_scheduled(&calls, changes.end, first_due) {
             Ok(()) => Ok(changes.wake_when_processed(leading, max_sleep)),
@@ -172,13 +187,14 @@ impl OwnCalls {
         }
     }
 
-    /// Returns true if the last tick isn't lost, and fires the timers that are due at this time.
+    /// Whether the last tick fires the timers that are due at `due`: it isn't lost, and its time is no
+    /// earlier.
     fn last_tick_reaches(&self, due: u64) -> bool {
         self.tick.as_ref().is_some_and(|tick| !tick.receipt.is_lost() && tick.time >= due)
     }
 
-    /// Asks the workers which scheduled calls are due after the entries below `end`, unless that question is
-    /// open already. Returns `None` until they have answered, and then the calls.
+    /// Returns the due scheduled calls, once the workers have listed them. Until then, it returns `None`, and
+    /// asks the workers unless it has already asked. Their answer must reflect all entries below `end`.
     fn take_due_calls<D: Declaration>(
         &mut self,
         leading: &Leading<'_, D>,
@@ -201,7 +217,8 @@ impl OwnCalls {
         if has_new_entries {
             return None;
         }
-        // No worker would answer unless a call is still due by the time in the question.
+        // A worker answers only if it has a call that is due by `asked.until`. If no worker has one, no
+        // answer will come, so the question is outdated too.
         let is_any_call_due = leading.handle.ports.due().call <= asked.until;
         if is_any_call_due { Some(asked) } else { None }
     }
@@ -224,16 +241,18 @@ impl OwnCalls {
         Some(calls)
     }
 
-    /// Returns how many scheduled calls may be written together. The size doubles with each batch, and falls
-    /// back to one after a void call.
+    /// Returns how many scheduled calls may be written together: one if a call has been void since the last
+    /// batch was chosen, and otherwise twice the last batch, but at least `MIN_BATCH_CALLS`.
     fn next_batch_size(&self, void_calls_so_far: i64) -> usize {
-        // A call is void if an earlier call of its batch has cancelled it, or has set an earlier timer.
+        // A call is void if it was logged in vain: an earlier call of its batch has cancelled it, or has set
+        // an earlier timer. A batch of one has no earlier call, so its call can't be void.
         let has_new_void_call = void_calls_so_far > self.void_calls;
         if has_new_void_call { 1 } else { (2 * self.batch_calls).max(MIN_BATCH_CALLS) }
     }
 
-    /// Writes the effects' follow-up calls. Each effect has only one batch in flight, so that a lost batch
-    /// leaves no gap. Returns how long to sleep, which is `Duration::MAX` if the follow-ups set no limit.
+    /// Writes the effects' follow-up calls. Each effect has only one batch in flight, so that the log never
+    /// keeps a later batch after losing an earlier one. Returns how long to sleep, which is `Duration::MAX`
+    /// if the follow-ups set no limit.
     pub(crate) fn write_follow_ups<D: Declaration>(
         &mut self,
         leading: &Leading<'_, D>,
@@ -243,8 +262,8 @@ impl OwnCalls {
         self.follow_ups.resize_with(effects.len(), FollowUps::default);
         for (port, follow_ups) in effects.iter().zip(&mut self.follow_ups) {
             let retry_delay = follow_ups.write_next_batch(leading, port)?;
-            // The limit is zero if the batch is processed already. That causes no busy loop, because the next
-            // turn finds the batch committed, and forgets it.
+            // `wake_after_batch` returns a sleep of zero if the batch is processed already. That causes no
+            // busy loop, because the next turn finds the batch committed, and forgets it.
             if let Some(limit) = follow_ups.wake_after_batch(leading).or(retry_delay) {
                 sleep = sleep.min(limit);
             }
@@ -287,8 +306,9 @@ impl FollowUps {
         leading: &Leading<'_, D>,
         calls: &[OwnCall],
     ) -> Result<(), CallError> {
-        // The gate lets the scheduled calls go first that were due by `waiting_since`. A retry keeps the time
-        // of the first attempt, so that it doesn't wait for later ones too.
+        // The gate refuses these calls while a scheduled call that was due by `waiting_since` is unfinished.
+        // A retry keeps the time of the first attempt, so that it doesn't also wait for calls that became due
+        // later.
         let waiting_since = *self.since.get_or_insert_with(Instant::now);
         let receipt = leading.gate.append_follow_ups(calls, waiting_since)?;
         self.since = None;
@@ -304,8 +324,8 @@ impl FollowUps {
     }
 }
 
-/// Removes the calls that the log has from an effect's outbox, and returns the next batch of the others.
-/// `committed` is the number of calls in the batch that has just been committed.
+/// Returns an effect's next batch of follow-up calls, after removing from its outbox the calls that are in
+/// the log already. `committed` is the number of calls in the batch that has just been committed.
 fn next_follow_ups<D: Declaration>(
     leading: &Leading<'_, D>,
     port: &EffectPort,
@@ -317,7 +337,7 @@ fn next_follow_ups<D: Declaration>(
         // The batch is a copy, because its calls stay in the outbox until they are committed.
         outbox.calls.iter().take(max_calls).cloned().collect()
     });
-    // Removing calls may have advanced the effect's position.
+    // Store the effect's position. Calls in the outbox hold it back, so removing some may have advanced it.
     if let Some(position) = &port.position {
         position.write().map_err(Failure::storage)?;
     }
@@ -327,6 +347,8 @@ fn next_follow_ups<D: Declaration>(
 /// Removes the calls that the log already has. These are the first `committed` calls, and duplicates from an
 /// effect that has run again for the same call.
 fn remove_logged_calls(outbox: &mut Outbox, committed: usize) {
+    // A call's `cause` is the call for which the effect ran, with an index. The outbox is in that order, and
+    // `logged` is the cause of the last follow-up call in the log.
     let duplicates = match outbox.logged {
         Some(last_logged) => outbox.calls.partition_point(|call| call.cause <= last_logged),
         None => 0,
@@ -342,6 +364,7 @@ fn follow_up_entries<D: Declaration>(
     calls: Vec<FollowUpCall>,
 ) -> Vec<OwnCall> {
     let stage_name = D::STAGES[port.stage].name;
+    // An entry names its effect by a hash of the effect's id in the manifest, which survives a renaming.
     let effect = origin_of(&lock(&leading.handle.watch).planned.stage(stage_name).id);
     let time = nanos(SystemTime::now());
     let entry =

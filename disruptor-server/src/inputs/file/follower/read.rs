@@ -1,4 +1,9 @@
 //! Reads and publishes the new bytes of one file.
+//!
+//! A *scan* lists the input's files, and gives each an `Entry`, with its path and its *version*: its size and
+//! modification time. It also stores each file's *fingerprint*, which identifies the file's bytes up to the
+//! length at that scan. A file keeps its `number` when it is renamed. Under that number, `known` has its
+//! stored position, and `tails` may have its *tail*: the decoder and the offset with which reading continues.
 
 use std::io::{self, ErrorKind, Read};
 use std::time::{Duration, Instant};
@@ -72,8 +77,8 @@ fn is_file_idle(tail: &Tail, entry: &Entry) -> bool {
     if unchanged_for >= IDLE_TIME {
         return true;
     }
-    // The file's modification time isn't reliable on its own, because it may come from another machine's
-    // clock. So this input must also have seen no change for a while.
+    // A file that was already old when this input found it needn't wait that long. But its modification time
+    // may come from another machine's clock, so this input must also have seen no change for a short while.
     unchanged_for >= STORE_INTERVAL && entry.version.age() >= IDLE_TIME
 }
 
@@ -83,10 +88,11 @@ fn has_partial_event(tail: &Tail) -> bool {
 }
 
 /// Tells the decoder that no more data is available for now. If the file is idle or a row is stuck, the rest
-/// of the partial event probably won't come, so the decoder treats the event as complete.
+/// of the partial event probably won't come, so `flush` treats the event as complete. Otherwise `idle`
+/// decodes it only if it is a complete JSON object or array.
 fn decode_partial_event(tail: &mut Tail, is_idle: bool) {
-    // A row with an unclosed quote would never end, even while more rows are appended. After `IDLE_TIME`,
-    // flush the decoder so that it reports the error.
+    // A row with an unclosed quote would never end, even while more rows are appended. Such a row counts as
+    // stuck after `IDLE_TIME`, and flushing makes the decoder report its error.
     let is_stuck = tail.ends_with_line && tail.unclosed_for(IDLE_TIME).is_some();
     if is_idle || is_stuck {
         tail.reading.decoder.flush();
@@ -100,11 +106,13 @@ impl Follower {
         self.known.get(number).expect("the scan has found it")
     }
 
-    /// Reads and publishes the new data in a file. Returns false if the scan must be repeated, because the
-    /// file has changed since then.
+    /// Reads and publishes the new data in a file. Returns false if the file has changed since the scan,
+    /// which must then be repeated.
     ///
     /// An error in reading doesn't fail this call. It only blocks this file.
     pub(super) fn follow(&mut self, number: u64, entry: &Entry) -> Result<bool, Stop> {
+        // A file that is read to its end still needs a visit if it has a tail, which may have to be closed or
+        // flushed.
         let is_finished = self.known(number).is_read() && !self.tails.contains_key(&number);
         if is_finished || self.is_blocked(number, entry) {
             return Ok(true);
@@ -128,10 +136,11 @@ impl Follower {
 
     /// Records a file's error. The positions will then be stored at the end of this scan.
     fn block(&mut self, number: u64, blocked: Blocked) {
-        // After an I/O error, `blocked` has no version.
+        // `blocked` has a version if the content was invalid, and none after an I/O error.
         let has_invalid_content = blocked.version.is_some();
         self.blocked.insert(number, blocked);
         self.known(number).is_invalid |= has_invalid_content;
+        // No position has moved, but the end of the scan stores only if `has_advanced` is set too.
         self.has_advanced = true;
         self.is_store_due = true;
     }
@@ -168,6 +177,7 @@ impl Follower {
     /// Publishes a file's events from the tail's offset to the end of the fingerprint. Returns false, and
     /// keeps the tail, if the file has changed since the scan.
     fn read_from_tail(&mut self, file: Opened<'_>, mut tail: Tail) -> Result<bool, ReadError> {
+        // The file may have been renamed, so give the tail its current path.
         tail.follow(file.entry);
         let unread_bytes = file.fingerprint.length.saturating_sub(tail.offset);
         let mut reader = file.content.reader(tail.offset).map_err(io_error(file.entry))?.take(unread_bytes);
@@ -195,9 +205,11 @@ impl Follower {
         let options = options(&self.input, known);
         let name = entry.path.display().to_string();
         let mut reading = Reading::new(name, Decoder::new(options.clone()), self.input.skip_mistakes);
+        // This is the prefix of the events' ids. Each event adds its index in the file.
         reading.id = Some(format!("{}/{number}", self.id));
         let tail = Tail::new(reading, options, known, entry, &file.content);
-        // Check the file first. If it was rewritten, an error in `tail` may be about the new content.
+        // Check the file before looking at the result in `tail`. If the file was rewritten, an error there
+        // may be about the new content.
         if !file.is_intact()? {
             return Ok(None);
         }
@@ -259,8 +271,8 @@ impl Follower {
             tail.file = Some(content.file);
             self.tails.insert(number, tail);
         } else if has_partial_event(&tail) {
-            // Close the file if the input can open it again. A held file was moved away or deleted, so only
-            // this handle still reaches it.
+            // Close the file if the input can open it again by its path. `is_held` means that it can't: the
+            // file was moved away or deleted, so only this handle still reaches it.
             tail.file = if entry.is_held() { Some(content.file) } else { None };
             self.tails.insert(number, tail);
         }
@@ -269,6 +281,7 @@ impl Follower {
     /// Whether a file stays open until the next scan. If the input names a single file, that file always
     /// stays open. Other files stay open while they aren't idle, up to `MAX_OPEN_FILES`.
     fn stays_open(&self, entry: &Entry, is_idle: bool) -> bool {
+        // `is_named` is true if the file matches the input's path, and false for a rotated or moved file.
         let is_single_file = entry.is_named() && self.selector.single_file().is_some();
         is_single_file || (!is_idle && self.tails.len() < MAX_OPEN_FILES)
     }
