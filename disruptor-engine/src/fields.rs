@@ -45,7 +45,7 @@ impl<'a> Fields<'a> {
         Some(bytes)
     }
 
-    /// Reads what [`put_bytes`] wrote.
+    /// Reads a length of 8 bytes, and then that many bytes, as [`put_bytes`] wrote them.
     #[inline]
     pub fn bytes(&mut self) -> Option<&'a [u8]> {
         let length = self.u64()?;

@@ -70,7 +70,8 @@ impl Policy {
         self.grants.iter().any(|grant| grant.pipelines.is_some())
     }
 
-    /// Returns the token with this SHA-256. Comparing hashes leaks nothing about the token.
+    /// Returns what the token with this SHA-256 may do, if the token is known. The comparison needn't take
+    /// constant time, because comparing hashes leaks nothing about the token.
     pub(crate) fn grant(&self, sha256: &str) -> Option<&Arc<Grant>> {
         self.grants.iter().find(|grant| grant.sha256 == sha256)
     }
@@ -111,6 +112,7 @@ impl App {
         acceptor: Acceptor,
         logs: bool,
     ) -> Self {
+        // A stage's error must not reveal the names of other pipelines to a token with a limited scope.
         pipelines.kinds().hide_names(settings.has_scopes());
         Self {
             filtering: Arc::new(Semaphore::new(
@@ -158,7 +160,8 @@ impl App {
         self.pipelines.kinds().hide_names(settings.has_scopes());
         *self.acceptor.write().unwrap_or_else(PoisonError::into_inner) = acceptor;
         *self.settings.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(settings);
-        // The next forwarded request reads the CA certificates again.
+        // Reset the connections to other servers, so that the next forwarded request reads the CA
+        // certificates again.
         self.connections.reset();
         self.reloads.send_replace(());
     }
@@ -195,6 +198,7 @@ impl App {
             return true;
         }
         let Some(cluster) = &self.cluster else { return false };
+        // `to_canonical` turns an IPv4-mapped IPv6 address, such as `::ffff:10.0.0.1`, into plain IPv4.
         let address = client.address.to_canonical();
         let members = cluster.membership.members();
         let is_listed = members.iter().any(|member| member.address.ip().to_canonical() == address);

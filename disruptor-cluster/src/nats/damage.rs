@@ -1,4 +1,7 @@
 //! What a node knows about the damage of its replica, and about its attempts to repair that.
+//!
+//! An attempt needs the stream to be closed. A leader hands over first if it has a *successor*, which is a
+//! standby that can take over.
 
 use std::time::Duration;
 
@@ -15,13 +18,15 @@ const LEADER_ATTEMPT_INTERVAL: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
 pub(super) struct Healing {
+    /// The stream, while it is open.
     stream: Option<Stream>,
     /// What was found while the stream was last open, or what kept it from opening.
     damage: Option<Damage>,
     /// Whether the last attempt to open the stream has succeeded.
     pub(super) opens: bool,
+    /// When the last attempt at a repair began.
     pub(super) attempted: Option<Instant>,
-    /// Why the last attempt has failed, as it was logged.
+    /// Why the last attempt at a repair has failed, as it was logged.
     pub(super) failure: Option<String>,
 }
 
@@ -42,11 +47,13 @@ impl Healing {
         }
     }
 
-    /// Starts to watch a stream that has just opened, for damage.
+    /// Keeps a handle to a stream that has just opened, so that `damage` can ask the stream what it has
+    /// found.
     pub(super) fn watch(&mut self, stream: &Stream) {
         let earlier_damage = self.damage.take();
-        // Damage that kept the stream from opening is gone, because the stream has opened. Other damage is
-        // still there, and opening doesn't find it again, so tell the stream.
+        // If the previous opening failed, the earlier damage was the cause, and it is gone, because the
+        // stream has opened now. If that opening succeeded, the damage was found later, while the stream was
+        // open. Opening doesn't find such damage again, so tell the stream.
         let has_opened_last_time = self.opens;
         if has_opened_last_time && let Some(damage) = earlier_damage {
             stream.report_damage(damage);
@@ -55,17 +62,20 @@ impl Healing {
         self.opens = true;
     }
 
-    /// Whether a standby should close its stream, so that it can be repaired.
+    /// Whether a standby should close its stream for a repair: it is damaged, and no attempt was made
+    /// recently.
     pub(super) fn is_due_on_standby(&self) -> bool {
         self.attempted.is_none_or(|at| at.elapsed() >= ATTEMPT_INTERVAL) && self.damage().is_some()
     }
 
+    /// Forgets the damage and the last failure, because a repair has succeeded.
     pub(super) fn note_repair(&mut self) {
         self.damage = None;
         self.failure = None;
     }
 
-    /// Whether a damaged leader without a successor may close its stream for another attempt to repair it.
+    /// Whether enough time has passed for a leader to close its stream for another attempt at a repair. The
+    /// caller checks that the leader is damaged and has no successor.
     pub(super) fn is_due_on_leader(&self) -> bool {
         self.attempted.is_none_or(|at| at.elapsed() >= LEADER_ATTEMPT_INTERVAL)
     }
@@ -79,8 +89,8 @@ impl Healing {
     /// Returns the damage that needs a repair: what the open stream reports, or else what was last recorded.
     pub(super) fn damage(&self) -> Option<Damage> {
         let damage = self.stream.as_ref().map_or_else(|| self.damage.clone(), Stream::damage);
-        // A saved state that a crash may have left half written needs no repair, because a new leader sends
-        // all states again.
+        // Ignore damage that may be only a consumer's state that a crash has left half written. That needs no
+        // repair, because a new leader sends all consumers' states again.
         damage.filter(|damage| !damage.may_be_torn)
     }
 }

@@ -1,4 +1,7 @@
 //! Consumers: they read a stream from any sequence, and then follow it live.
+//!
+//! Here, a *batch* is a buffer of consecutive stored events. Some stored events are *timers*, which the
+//! stream publishes again when they are due. A consumer receives only that later event, and skips the timer.
 
 mod ahead;
 mod keyed;
@@ -76,15 +79,19 @@ pub struct Consumer {
     pub(crate) batch: Arc<Batch>,
     /// Reads the journal's files. Set while the next event is no longer in memory.
     follow: Option<Follow>,
+    /// Whether the consumer has caught up, and has asked the stream to keep new batches in memory.
     is_live: bool,
-    /// Whether the consumer may read a whole batch without checking positions. This requires that the
-    /// consumer has no position of its own, that it has no upstream consumer, and that all events of a batch
-    /// are committed.
+    /// Whether the consumer may take events straight from `batch`, without checking or updating any position.
+    /// This requires that the consumer has no position of its own and no upstream consumer, and that all
+    /// events of a batch are committed. The last isn't so if commits wait for a replicating consumer, the
+    /// stream's *confirmer*.
     takes_batches: bool,
     pub(crate) named: Option<Arc<Named>>,
     /// A named consumer that must handle each event before this consumer receives it.
     after: Option<Arc<Named>>,
+    /// Set if the consumer receives only the events with a certain key.
     key: Option<Box<KeyFilter>>,
+    /// When the position was last stored.
     stored: Instant,
     /// Whether confirmation is manual. If so, only [`done`](Self::done) moves the position, and only
     /// [`store`](Self::store) persists the position.
@@ -124,8 +131,10 @@ impl Stream {
 }
 
 impl Consumer {
+    /// Creates a consumer without a name. `next` is a placeholder until the first read works it out from
+    /// `start`.
     pub(crate) fn new(core: Arc<StreamCore>, start: Start) -> Self {
-        // Sync any events that a publisher lets linger, because this consumer may want them.
+        // Sync any events whose publisher has let their sync wait, because this consumer may want them.
         core.hurry();
         Self {
             takes_batches: !core.has_confirmer(),
@@ -145,6 +154,8 @@ impl Consumer {
         }
     }
 
+    /// Creates the consumer that reads under `name`, and stores its position. Fails if another consumer is
+    /// reading under that name.
     pub(crate) fn named(core: Arc<StreamCore>, name: &str, start: Start) -> Result<Self, Error> {
         let named = core.consumers.join(name)?;
         // A stored position overrides `start`.
@@ -156,7 +167,8 @@ impl Consumer {
         let named = consumer.named.as_ref().expect("it has a name");
         let is_first_start = named.position().is_none();
         if is_first_start {
-            // The counts must add up to the position, so the events before the start count as expired.
+            // The counts of a consumer's outcomes must add up to its position. It never sees the events
+            // before its start, so those count as expired.
             let expired = consumer.next.max(0).unsigned_abs();
             named.advance(consumer.next, Counts { expired, ..Counts::default() });
         }
@@ -219,6 +231,7 @@ impl Consumer {
     /// # Errors
     /// Fails like [`next`](Self::next).
     pub fn try_next(&mut self) -> Result<Option<Event<'_>>, ConsumeError> {
+        // Instead of waiting, only check whether the next event is already readable.
         self.take(|consumer| consumer.limit() > consumer.next)
     }
 
@@ -246,6 +259,7 @@ impl Consumer {
             if !self.wait_async().await? {
                 return Ok(None);
             }
+            // `fetch` returns false if it has only skipped events, such as timers. Then wait again.
             if self.fetch()? {
                 return self.current().map(Some);
             }
@@ -259,15 +273,18 @@ impl Consumer {
     /// Fails like [`next`](Self::next).
     pub async fn wait_async(&mut self) -> Result<bool, ConsumeError> {
         self.begin()?;
+        // Asking for the next event marks the earlier ones as handled, unless the user confirms by hand.
         self.confirm()?;
         if self.limit() > self.next {
             return Ok(true);
         }
+        // The consumer has caught up, so ask the stream to sync new events at once and keep them in memory.
         self.go_live();
         Ok(self.core.signal.wait_async(|| self.is_available(self.next)).await)
     }
 
-    /// Returns the next event for this consumer. `wait` returns whether an event is available.
+    /// Moves to the next event for this consumer, and returns it. If no event is readable, this calls `wait`,
+    /// which may block, and returns whether one has become readable.
     #[inline]
     fn take(&mut self, wait: impl Fn(&mut Self) -> bool) -> Result<Option<Event<'_>>, ConsumeError> {
         let can_take_from_batch =
@@ -285,10 +302,12 @@ impl Consumer {
     fn take_slowly(&mut self, wait: impl Fn(&mut Self) -> bool) -> Result<bool, ConsumeError> {
         loop {
             self.begin()?;
+            // Asking for the next event marks the earlier ones as handled, unless the user confirms by hand.
             self.confirm()?;
             if self.limit() <= self.next && !wait(self) {
                 return Ok(false);
             }
+            // `fetch` returns false if it has only skipped events, such as timers. Then try again.
             if self.fetch()? {
                 return Ok(true);
             }
@@ -300,6 +319,7 @@ impl Consumer {
     /// # Errors
     /// Returns [`Error::Io`] if the position of a named consumer can't be stored.
     pub fn seek(&mut self, start: Start) -> Result<(), Error> {
+        // Drop the reader of the journal's files and the buffers, which belong to the old position.
         self.follow = None;
         self.release_memory();
         self.begin_at(start)?;
@@ -314,7 +334,7 @@ impl Consumer {
         Ok(())
     }
 
-    /// Works out the first sequence from `start`.
+    /// Sets `next` from `start`, unless an earlier call has done so.
     fn begin(&mut self) -> Result<(), Error> {
         let Some(start) = self.start else { return Ok(()) };
         self.begin_at(start)
@@ -340,14 +360,16 @@ impl Consumer {
         upstream.map(|named| named.position().unwrap_or(0)).fold(readable, Sequence::min)
     }
 
-    /// Whether events are committed only after this consumer has handled them.
+    /// Whether this consumer is the stream's confirmer: it replicates the events, and they are committed only
+    /// after it has handled them.
     fn confirms(&self) -> bool {
         self.named.as_ref().is_some_and(|named| self.core.is_confirmer(named))
     }
 
     /// Returns the sequence below which events are readable, ignoring upstream consumers.
     fn readable(&self) -> Sequence {
-        // If commits wait for this consumer (`confirms`), it must not wait for them in turn.
+        // A consumer that replicates events reads them as soon as they are on disk. If commits wait for it
+        // (`confirms`), waiting for a commit would be a deadlock.
         if self.reads_uncommitted || self.confirms() {
             self.core.synced()
         } else {
@@ -358,7 +380,8 @@ impl Consumer {
     /// Returns `Some(true)` if the event `next` can be read, and `Some(false)` if waiting for it must end,
     /// because the stream has ended or the consumer is stopped. `None` means to keep waiting.
     pub(crate) fn is_available(&self, next: Sequence) -> Option<bool> {
-        // Check for the end before the limit, so that the stream's last events aren't missed.
+        // Check for the end before reading the limit. In the other order, the stream could commit its last
+        // events and end between the two checks, and this consumer would miss those events.
         let ended = self.has_stream_ended();
         if self.limit() > next {
             return Some(true);
@@ -369,13 +392,16 @@ impl Consumer {
 
     /// Whether the stream has stopped adding events for this consumer.
     fn has_stream_ended(&self) -> bool {
-        // If commits wait for this consumer, it reads the events as soon as they are written.
+        // If commits wait for this consumer, it reads the events as soon as they are written. So its events
+        // end when the stream has stopped writing, which is what `has_written` means. For any other consumer,
+        // they end when the stream has stopped committing.
         if self.confirms() { self.core.has_written() } else { self.core.signal.has_ended() }
     }
 
     /// Waits until the next event can be read. Returns false at the deadline, or if the consumer is stopped
     /// or no more events will arrive.
     pub(crate) fn wait(&mut self, deadline: Option<Instant>) -> bool {
+        // The consumer has caught up, so ask the stream to sync new events at once and keep them in memory.
         self.go_live();
         self.core.signal.wait(deadline, || self.is_available(self.next)).unwrap_or(false)
     }
@@ -384,7 +410,8 @@ impl Consumer {
     /// it has only skipped events.
     fn fetch(&mut self) -> Result<bool, ConsumeError> {
         let start = self.next;
-        // A consumer with a key lets the index skip the events that lack the key, which may be all of them.
+        // A consumer that wants only one key's events uses the index to skip to the next event that may have
+        // that key. There may be none yet.
         let has_candidate = self.key.is_none() || self.skip_to_key()?;
         if has_candidate && self.move_past_next()? {
             return Ok(true);
@@ -404,7 +431,11 @@ impl Consumer {
         Ok(is_received)
     }
 
-    /// Whether this consumer doesn't receive the event.
+    /// Whether this consumer skips the event: it is a timer, has another key, or was rejected or
+    /// dead-lettered upstream.
+    ///
+    /// A consumer that confirms by hand also skips the events that it has rejected or dead-lettered itself.
+    /// Its position may lag behind those events, so it can meet them again after a restart.
     #[inline]
     fn skips(&self, sequence: Sequence, stored: &[u8]) -> bool {
         Event::is_timer(stored)
@@ -434,9 +465,10 @@ impl Consumer {
         after.has_exception(sequence) || after.withheld_by(sequence).is_some()
     }
 
-    /// Marks the skipped events as handled for a user who confirms by hand, and who never sees them.
+    /// In manual confirmation, marks the events that were just skipped as handled. The user never sees those
+    /// events, and so wouldn't call `done` for them.
     fn confirm_skipped(&mut self, first_skipped: Sequence) -> Result<(), ConsumeError> {
-        // `done` covers all earlier events too, so the user must have confirmed those already.
+        // `done` covers all earlier events too, so call it only if the user has confirmed those already.
         if self.is_by_hand && self.has_handled(first_skipped) {
             self.done()?;
         }
@@ -472,10 +504,11 @@ impl Drop for Consumer {
         }
         if let Some(named) = &self.named {
             if !self.is_by_hand {
-                // The last event may not have been handled, so it is redelivered. If the position can't be
-                // stored, earlier events are redelivered too.
+                // Store the position without moving it. The last event received may not have been handled, so
+                // it is redelivered. If the position can't be stored, earlier events are redelivered too.
                 let _ = named.store();
             }
+            // End any backpressure that `hold` has set. The `wake` below lets a blocked journal go on.
             named.max_lag.store(Sequence::MAX, Ordering::Relaxed);
             // Release: pairs with the Acquire in `Consumers::join`.
             named.is_reading.store(false, Ordering::Release);

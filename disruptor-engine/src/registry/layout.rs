@@ -24,6 +24,7 @@ const MAX_NAME_BYTES: usize = 100;
 pub(super) const POSITION: &str = "position";
 pub(super) const OUTCOMES: &str = "outcomes";
 pub(super) const SNAPSHOT: &str = "snapshot";
+/// The two files to which a group's state is saved in turn, so that one survives a torn write.
 pub(super) const SLOTS: [&str; 2] = ["snapshot.0", "snapshot.1"];
 
 /// Removes a consumer's directory. The directory is renamed first, because a consumer with only some of its

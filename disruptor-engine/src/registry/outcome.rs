@@ -5,6 +5,10 @@
 //! bytes) of its body. The body holds the sequence (8 bytes), the kind (1 byte) and the reason. If a crash
 //! truncates the last record, that event is redelivered to the consumer.
 //!
+//! The consumer's position is in another file, together with the sequence of the last exception below that
+//! position. This is the *witnessed* exception. It was synced before the position, so an unreadable record
+//! before it is damage, and not the result of a crash.
+//!
 //! Replicas receive the same records, followed by a record with the counts. Older versions don't know that
 //! record's kind, and stop reading there.
 
@@ -57,9 +61,10 @@ const COUNTS: u8 = 3;
 pub(crate) struct Exceptions {
     known: BTreeMap<Sequence, Outcome>,
     pub(super) file: LazyFile,
+    /// The offset after the last readable record. The next record is written there, over any torn one.
     end: u64,
-    /// Set while the file needs a rewrite, because the disk may not have what `known` has. Until then, no
-    /// position beyond this sequence may be stored.
+    /// Set while the file needs a rewrite, because it may differ from `known`. The file is still right about
+    /// the events below this sequence, so until the rewrite, only positions up to it may be stored.
     trusted_below: Option<Sequence>,
     /// The exception that the stored position names. It stays in the file, so that its absence proves damage.
     witnessed: Option<Sequence>,
@@ -112,12 +117,14 @@ impl Exceptions {
         Ok(exceptions)
     }
 
-    /// Makes the next `sync` rewrite the file, because some records may be unsynced. Such records are rarely
-    /// lost, so any position may be stored even if the disk has no room for that rewrite.
+    /// Makes the next `sync` rewrite the file, because some of its records may be unsynced.
     fn request_rewrite(&mut self) {
+        // Any `Some` causes the rewrite. `MAX` lets every position be stored even if the rewrite fails, as on
+        // a full disk. That is acceptable, because unsynced records are rarely lost.
         self.trusted_below = Some(Sequence::MAX);
     }
 
+    /// Recomputes the memory that `known` takes up, and reserves that much, even beyond the budget.
     fn recount(&mut self) {
         self.held_bytes = self.known.values().map(held_bytes).sum();
         self.reservation.resize(self.held_bytes.next_multiple_of(RESERVATION_STEP_BYTES));
@@ -133,8 +140,11 @@ impl Exceptions {
         self.known.get(&sequence)
     }
 
+    /// Appends an exception to the file, without a sync, and to `known`.
     pub(super) fn add(&mut self, sequence: Sequence, outcome: Outcome) -> Result<(), Error> {
         if self.file.is_in_doubt() {
+            // An earlier rewrite has failed halfway, so a power failure could bring back the old file, which
+            // would lack the new record. Complete the rewrite first.
             self.rewrite()?;
         }
         let record = encode(sequence, &outcome);
@@ -144,7 +154,8 @@ impl Exceptions {
         if let Some(replaced) = self.known.insert(sequence, outcome) {
             self.held_bytes -= held_bytes(&replaced);
         }
-        // A replica stores the leader's exceptions even if its own budget has no room.
+        // Unlike `make_room`, this may exceed the budget, because a replica must store the leader's
+        // exceptions even if its own budget has no room.
         self.reservation.resize(self.held_bytes.next_multiple_of(RESERVATION_STEP_BYTES));
         Ok(())
     }
@@ -169,16 +180,19 @@ impl Exceptions {
     pub(super) fn forget_from(&mut self, first: Sequence) -> Result<(), Error> {
         let forgotten = self.known.split_off(&first);
         let Some(&first_stale) = forgotten.keys().next() else { return Ok(()) };
+        // The file still has the forgotten exceptions. Record that first, in case the rewrite fails.
         self.distrust_from(first_stale);
         self.rewrite()
     }
 
-    /// Records that the disk may have wrong outcomes for this event and later ones.
+    /// Records that the file may have wrong outcomes for this event and later ones. The next `sync` then
+    /// rewrites the file, and no position beyond `first` is stored until a rewrite succeeds.
     fn distrust_from(&mut self, first: Sequence) {
         self.trusted_below = Some(self.trusted_below.unwrap_or(first).min(first));
     }
 
-    /// Rewrites the file with all known exceptions.
+    /// Rewrites the file with all known exceptions, and syncs it. Also updates the memory reservation,
+    /// because the caller may have removed exceptions from `known`.
     pub(super) fn rewrite(&mut self) -> Result<(), Error> {
         self.recount();
         let records: Vec<_> =
@@ -186,6 +200,7 @@ impl Exceptions {
         let replaced = self.file.replace(&records);
         if self.file.is_in_doubt() {
             // The replacement has failed halfway, so a power failure may leave the old file or the new one.
+            // Trust the file for no event until a rewrite succeeds.
             self.distrust_from(0);
         }
         replaced?;
@@ -243,21 +258,22 @@ impl Exceptions {
     /// free space.
     fn rewrite_for(&mut self, position: Sequence) -> Result<(), Error> {
         let rewritten = self.rewrite();
+        // A successful rewrite has cleared `trusted_below`, so this can be true only after a failure.
         let is_old_file_enough = self.trusted_below.is_some_and(|end| position <= end);
         if is_old_file_enough { Ok(()) } else { rewritten }
     }
 
-    /// Returns the sequence of the last exception below `position`, if any. The caller stores that sequence
-    /// with the position, so that a damaged file of outcomes can be detected. That exception is therefore
-    /// kept from being pruned.
+    /// Returns the sequence of the last exception below `position`, if any, and records it as `witnessed`,
+    /// which protects it from pruning. The caller stores that sequence with the position, so that a damaged
+    /// file of outcomes can be detected.
     pub(super) fn witness(&mut self, position: Sequence) -> Option<Sequence> {
         self.witnessed = self.known.range(..position).next_back().map(|(sequence, _)| *sequence);
         self.witnessed
     }
 }
 
-/// Whether an unreadable record comes before the record of the event `synced`. That is damage, because a
-/// crash can tear only the records after the last synced one.
+/// Whether the file's `records` are damaged: an unreadable record comes before the record of the event
+/// `synced`, which is known to have reached the disk. A crash can tear only the records after that one.
 pub(super) fn has_lost(mut records: &[u8], synced: Sequence) -> bool {
     while !records.is_empty() {
         let Some((sequence, _)) = decode(&mut records) else { return true };
@@ -269,7 +285,7 @@ pub(super) fn has_lost(mut records: &[u8], synced: Sequence) -> bool {
     false
 }
 
-/// Returns the record of an exception.
+/// Returns the record of an exception. Panics for `Handled` and `Withheld`, which are never stored.
 fn encode(sequence: Sequence, outcome: &Outcome) -> Vec<u8> {
     let (kind, reason) = match outcome {
         Outcome::Rejected(reason) => (REJECTED, reason),
@@ -287,6 +303,7 @@ pub(super) fn encode_counts(position: Sequence, counts: &Counts) -> Vec<u8> {
 
 /// Returns a record: the length and the checksum, and then the sequence, the kind and the body.
 fn frame(sequence: Sequence, kind: u8, body: &[u8]) -> Vec<u8> {
+    // The first 8 bytes are for the length and the checksum of the rest, and are filled in last.
     let mut record = vec![0; 8];
     record.extend(sequence.to_le_bytes());
     record.push(kind);

@@ -25,12 +25,15 @@ impl Progress {
         let mut parts = Vec::new();
         let mut from = self.from;
         let mut rest = &self.outcomes[..];
+        // The outcomes are records in the order of their events. Cut before the first record that begins
+        // beyond `most` bytes: `bytes` is that record's offset, and `position` is its event's sequence.
         while let Some((bytes, position)) = outcome::first_beyond(rest, most) {
             let (outcomes, later) = rest.split_at(bytes);
             parts.push(Self { consumer: self.consumer.clone(), from, position, outcomes: outcomes.to_vec() });
             from = position;
             rest = later;
         }
+        // The last chunk gets the remaining records, the counts, and the original position.
         parts.push(Self { from, outcomes: rest.to_vec(), ..self });
         parts
     }

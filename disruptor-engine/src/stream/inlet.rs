@@ -1,4 +1,11 @@
 //! Appends a publisher's encoded events to the stream's current queue.
+//!
+//! A queue closes for good when the stream goes idle or its journal fails, and the stream later opens a new
+//! one. A queue's *epoch* counts the journal's failures before it. The sequences of lost events are used
+//! again, so it takes both an epoch and a sequence to identify a published event.
+//!
+//! Events arrive as one buffer, `stored`, and `ends` has the offset at which each event ends. A *batch* is
+//! such a buffer in the queue, and publishers append to the last one, the *open batch*.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +29,7 @@ pub(super) struct Inlet {
     pub(super) linger: Duration,
 }
 
-/// Where a call's events were appended.
+/// Where the events of one publish call were appended.
 pub(super) struct Sent<T = Option<Sequence>> {
     /// The epoch of the queue.
     pub(super) epoch: usize,
@@ -30,8 +37,8 @@ pub(super) struct Sent<T = Option<Sequence>> {
     pub(super) first: T,
 }
 
-/// A call's events, with the copies made that a large call needs. They must not be made under the queue's
-/// lock, for which the thread of all replicated streams may wait.
+/// The events of one publish call, ready for the queue. Preparing a large buffer copies data, so it is done
+/// before the queue is locked. One thread serves all replicated streams, and may be waiting for that lock.
 pub(super) struct Prepared<'a> {
     stored: &'a mut Vec<u8>,
     ends: &'a [usize],
@@ -45,6 +52,8 @@ impl<'a> Prepared<'a> {
         if stored.len() < FULL_BATCH_BYTES {
             return Self { stored, ends, offsets: None };
         }
+        // The buffer is large, so `fill` moves it into the queue as a batch of its own. Free its spare
+        // capacity, and copy `ends` for that batch, while the queue isn't locked yet.
         stored.shrink_to_fit();
         Self { stored, ends, offsets: Some(Offsets::new(ends)) }
     }
@@ -56,12 +65,14 @@ impl<'a> Prepared<'a> {
 }
 
 impl Inlet {
+    /// Forgets the cached queue, so that the next append asks the stream for its current one.
     pub(super) fn leave(&mut self) {
         self.queue = None;
     }
 
-    /// Returns the queue that this publisher has used last, or else the current one. If the stream is idle,
-    /// this wakes the stream, and returns [`PublishError::Full`] unless `waits` is true.
+    /// Returns the queue that this publisher has used last, even if it has closed. If there is none, this
+    /// gets the stream's current queue, which wakes an idle stream. Until that stream is awake, this waits if
+    /// `waits` is true, and otherwise returns [`PublishError::Full`].
     #[inline]
     pub(super) fn queue(&mut self, core: &StreamCore, waits: bool) -> Result<&Queue, PublishError> {
         match &mut self.queue {
@@ -87,7 +98,8 @@ impl Inlet {
     /// Calls `append` with the current queue, and again with the next queue if that one has closed. Returns
     /// the result of `append`, usually the sequence of its first event, with the epoch of the queue.
     ///
-    /// Fails without appending if the `previous` event was lost. `waits` says whether to wait for an idle
+    /// `previous` is the receipt of an earlier event. If a journal failure has lost that event, this fails
+    /// without appending, so that the new events don't follow a gap. `waits` says whether to wait for an idle
     /// stream to wake.
     #[inline]
     pub(super) fn with_queue<T>(
@@ -99,8 +111,8 @@ impl Inlet {
     ) -> Result<Sent<T>, PublishError> {
         loop {
             let queue = self.queue(core, waits)?;
-            // Check only after getting the queue. A loss is recorded before the next queue is created, so no
-            // loss in an earlier queue is missed.
+            // This check must come after getting the queue. The stream records a loss before it creates its
+            // next queue, so by now every loss in an earlier queue is visible.
             if previous.is_some_and(Receipt::is_lost) {
                 let reason = "the journal has lost earlier events".to_owned();
                 return Err(PublishError::Unavailable { reason });
@@ -113,7 +125,8 @@ impl Inlet {
         }
     }
 
-    /// Appends encoded events, unless the `previous` event was lost. If `waits` is true, this waits for room.
+    /// Appends encoded events to the queue, unless a journal failure has lost the `previous` event. If
+    /// `waits` is true, this waits for room. The events' sync may be delayed by up to `self.linger`.
     #[inline]
     pub(super) fn send(
         &mut self,
@@ -126,7 +139,7 @@ impl Inlet {
         let linger = self.linger;
         self.with_queue(core, waits, previous, |queue| {
             if ends.is_empty() {
-                // There is nothing to append, so this only checks the queue.
+                // There is nothing to append, so only check that the queue is still open.
                 return queue.try_append(0).map(|_| None);
             }
             let events = Prepared::new(stored, ends);
@@ -142,7 +155,7 @@ impl Inlet {
 #[inline]
 fn wait_for_memory(reservation: &mut Reservation, bytes: usize, queue: &Queue) -> Result<(), Refusal> {
     while !reservation.try_resize(bytes) {
-        // The events in the queue free their memory once they are on the disk.
+        // The events in the queue free their memory once they are on the disk, so start their sync now.
         queue.hurry();
         if reservation.resize_within(bytes, MEMORY_POLL_INTERVAL) {
             return Ok(());
@@ -155,8 +168,8 @@ fn wait_for_memory(reservation: &mut Reservation, bytes: usize, queue: &Queue) -
 }
 
 impl StreamCore {
-    /// Returns the current queue for a publisher. If `waits` is true, this waits until an idle stream has
-    /// woken.
+    /// Returns the current queue for a publisher, and fails on a standby. An idle stream is woken. Until it
+    /// has a queue, this waits if `waits` is true, and otherwise returns `Full`.
     #[cold]
     fn join(&self, waits: bool) -> Result<Arc<Queue>, PublishError> {
         if self.is_standby() {
@@ -174,6 +187,8 @@ impl StreamCore {
     /// [`PublishError::Full`] instead of waiting for its queue.
     pub(crate) fn join_any(&self) -> Result<Arc<Queue>, PublishError> {
         let mut state = self.state();
+        // This starts the threads of an idle stream, and does nothing in any other state. A stream that wakes
+        // for a publisher waits longer for its first event before it goes idle again.
         let is_for_publisher = true;
         self.wake(&mut state, is_for_publisher)?;
         match &*state {
@@ -200,6 +215,7 @@ impl StreamCore {
         let reservation = self.reserve(queue, events, waits)?;
         let mut appender =
             if waits { self.lock_once_not_full(queue)? } else { queue.try_append(events.ends.len())? };
+        // The appender passes the reservation on to the queue, together with the events.
         appender.reservation = reservation;
         Ok(appender)
     }
@@ -207,8 +223,8 @@ impl StreamCore {
     /// Waits until the queue has room for at least one event, and locks it. Fails if the queue closes.
     #[inline]
     fn lock_once_not_full<'q>(&self, queue: &'q Queue) -> Result<Appender<'q>, Refusal> {
-        // A publisher that waits may exceed the capacity. If it waited for room for all its events, smaller
-        // publishers could starve it.
+        // Ask for one slot only, even though all the events are then appended and may exceed the capacity. If
+        // this publisher waited for room for all its events, smaller publishers could starve it.
         let needed_slots = 1;
         let lock_unless_full = || match queue.try_append(needed_slots) {
             Err(Refusal::Full) => None,
@@ -230,9 +246,11 @@ impl StreamCore {
         events: Encoded<'_>,
         waits: bool,
     ) -> Result<Option<Reservation>, Refusal> {
+        // The memory that the stream reserves for its queue already covers small events.
         if !self.options.memory.is_limited() || events.iter().all(|it| it.len() <= SMALL_EVENT_BYTES) {
             return Ok(None);
         }
+        // The total size of the events, from the offset of the first to the end of the last.
         let bytes = events.ends[events.ends.len() - 1] - events.begin;
         let mut reservation = self.options.memory.empty(Use::Rings);
         if waits {
@@ -243,8 +261,9 @@ impl StreamCore {
         Ok(Some(reservation))
     }
 
-    /// Adds events to the open batch. A large buffer is moved instead of being copied. If `is_atomic`, the
-    /// journal stores all of the events or none.
+    /// Copies events into the queue's open batch. A large buffer is instead moved into the queue as a new
+    /// batch, which leaves the caller's buffer empty. If `is_atomic`, the journal stores all of the events or
+    /// none.
     #[inline]
     pub(super) fn fill(
         &self,
@@ -255,6 +274,7 @@ impl StreamCore {
     ) {
         let Prepared { stored, ends, offsets } = events;
         let first = appender.next_sequence();
+        // Record the events' keys, so that conditional appends see them before they are committed.
         self.in_flight.add(Encoded::new(stored, ends), epoch, first, &self.signal);
         let batch = if let Some(offsets) = offsets {
             appender.adopt(std::mem::take(stored), offsets)
@@ -268,15 +288,17 @@ impl StreamCore {
         }
     }
 
-    /// Publishes the appended events, and returns the sequence of the first. Their sync may be delayed by
-    /// `linger`, unless the stream has a live consumer or a write-ahead log.
+    /// Publishes the appended events, unlocks the queue, and returns the sequence of the first event. Their
+    /// sync may be delayed by `linger`, so that more events share it. There is no delay if the stream has a
+    /// write-ahead log, or a live consumer, which is one that has caught up and waits for new events.
     #[inline]
     pub(super) fn finish(&self, appender: Appender<'_>, events: usize, linger: Duration) -> Sequence {
         let has_write_ahead_log = self.unwritten.is_some();
         if linger.is_zero() || self.has_live_consumers() || has_write_ahead_log {
             return appender.finish(events, Duration::ZERO);
         }
-        // A consumer that goes live later takes the queue's lock to end the delay.
+        // A consumer that goes live later calls `hurry` to end the delay, which acts only if this flag is
+        // set.
         self.may_linger.set();
         appender.finish(events, linger)
     }
@@ -292,6 +314,7 @@ impl StreamCore {
         let waits = true;
         let mut appender = self.make_room_for(queue, events, waits)?;
         let first = appender.next_sequence();
+        // Record the events' keys, so that conditional appends see them before they are committed.
         self.in_flight.add(events, queue.epoch, first, &self.signal);
         let batch = appender.batch();
         batch.extend(events);

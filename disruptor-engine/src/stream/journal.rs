@@ -10,10 +10,13 @@ pub(crate) fn open_journal(options: &Options, directory: &Path) -> Result<Journa
     Ok(journal_options(options).open(directory.join("journal"))?)
 }
 
+/// Opens the journal without a writer. An existing journal opens this way even if the disk is full.
 pub(super) fn open_suspended(options: &Options, directory: &Path) -> Result<Suspended, Error> {
     Ok(journal_options(options).open_suspended(directory.join("journal"))?)
 }
 
+/// Translates a stream's options into its journal's. A stream that can go idle may be one of thousands, so
+/// its journal starts small. Opening checks only the last segments, which a crash may have left incomplete.
 pub(super) fn journal_options(options: &Options) -> disruptor_journal::Options {
     disruptor_journal::Options::new()
         .start_small(options.idle_policy().is_some())
@@ -34,8 +37,9 @@ pub(super) fn journal_options(options: &Options) -> disruptor_journal::Options {
         .check(disruptor_journal::Check::Tail)
 }
 
-/// Appends a stored event. If `is_joined`, the event shares its frame with the next one, so that a crash
-/// keeps both or neither. Otherwise, `is_last` ends the batch and syncs the journal.
+/// Appends an encoded event. If `is_joined`, the event shares its frame (the journal's checksummed record)
+/// with the next event, so that a crash keeps both or neither. `is_last` ends the batch and syncs the
+/// journal, but is ignored for a joined event.
 #[inline]
 pub(crate) fn append_event(
     journal: &mut Journal,

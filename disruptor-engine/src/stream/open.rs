@@ -5,10 +5,12 @@
 //!
 //! 1. The journal is opened first, because its lock makes this process the only owner of the directory. It
 //!    keeps all events for now, because the positions that limit retention aren't known yet.
-//! 2. The ids, and the timers that their file lacks, are rebuilt from the recent events.
-//! 3. The consumers are loaded. With a confirmer, its position shows which events are committed. With a
-//!    write-ahead log, all of them are, because the journal gets no others.
-//! 4. Whatever is ahead of the events is rolled back, as `history` explains.
+//! 2. The event ids, by which duplicates are detected, are rebuilt from the recent events. So are the timers
+//!    that the timer file lacks.
+//! 3. The consumers are loaded. A *confirmer* is a consumer that replicates the events, and commits wait for
+//!    it, so its position shows which events are committed. With a write-ahead log, such as Raft's, all
+//!    events in the journal are committed, because the journal gets no others.
+//! 4. Positions, timers and groups that are ahead of the events are rolled back, as `history` explains.
 //! 5. Only then does retention learn which events it may remove.
 
 use std::path::{Path, PathBuf};
@@ -37,10 +39,12 @@ const FIRST_EPOCH: usize = 0;
 /// Opens a stream. Unless the stream starts idle, this also starts its threads.
 pub(super) fn start(options: Options, directory: &Path) -> Result<Arc<StreamCore>, Error> {
     options.check_ring()?;
-    // A larger event would make the journal fail, and lose the events of other publishers.
+    // Cap the stream's event size at the journal's limit. A larger event would make the journal fail, and
+    // lose the events of other publishers.
     let max_event_bytes = journal_options(&options).max_event_bytes();
     let options = options.max_event_at_most(max_event_bytes);
     let directory = std::path::absolute(directory).map_err(Error::io("find", directory))?;
+    // A stream that can go idle also starts idle. Its threads start when something wakes it.
     if options.idle_policy().is_some() {
         return start_without_threads(options, directory);
     }
@@ -69,6 +73,8 @@ fn start_with_writer(
     let core = load(options, directory, journal.tail())?;
     let writer = core.open_queue(journal, FIRST_EPOCH);
     let write = |core: &Arc<StreamCore>| {
+        // This stream never goes idle, so it has no activity to track. The writer owns the journal, so there
+        // is no suspended one.
         let (activity, suspended_journal) = (None, None);
         core.supervise(Ok(writer), FIRST_EPOCH, activity, suspended_journal);
     };
@@ -92,26 +98,32 @@ fn start_unavailable(
     Ok(core)
 }
 
-/// Restores the state of a stream whose journal has just been opened.
+/// Restores the state of a stream whose journal has just been opened. `tail` is the handle for reading that
+/// journal.
 fn load(options: Options, directory: PathBuf, tail: Tail) -> Result<Arc<StreamCore>, Error> {
     let parts = read_parts(&options, &directory, &tail)?;
     let Parts { next, committed, .. } = parts;
     let core = new_core(options, directory, tail, parts);
+    // Roll back the timers and the consumers that are ahead of the journal's last event.
     core.open_history()?;
     if !may_be_truncated(&core, committed, next) {
-        // The timers can hold back retention until they learn that an event is committed. Tell them now,
-        // because on a full disk there may be no further commit.
+        // Retention keeps the events that the timer file doesn't cover, and a save of that file covers only
+        // the events that the timers know to be committed. Tell them now, because on a full disk there may be
+        // no further commit.
         core.timers.commit(committed);
     }
+    // Load and save the ids that must outlive their events, before retention can remove those events.
     core.open_kept_ids();
-    // The retention note on the disk may hold a mere proposal, which was never replicated.
+    // With shared retention, a note holds the first event to keep. The leader's proposal is *decided* only
+    // once it is replicated, which the note on the disk may never have been.
     let is_decided = false;
     core.load_retention(is_decided);
     core.update_retention();
     Ok(core)
 }
 
-/// Whether a stream that was just opened may still lose some of its events, which end before `next`.
+/// Whether a stream that was just opened may still lose some of its last events. Its events end before
+/// `next`, and its committed events before `committed`.
 fn may_be_truncated(core: &StreamCore, committed: Sequence, next: Sequence) -> bool {
     let has_write_ahead = core.unwritten.is_some();
     // A confirmer is the consumer that commits wait for. A standby with neither that nor a write-ahead log
@@ -134,10 +146,11 @@ struct Parts {
     ids: Ids,
 }
 
-/// Reads a stream's ids, timers and consumers, and finds out which of its events are committed.
+/// Reads a stream's event ids, timers and consumers, and finds out which of its events are committed.
 fn read_parts(options: &Options, directory: &Path, tail: &Tail) -> Result<Parts, Error> {
     let next = tail.durable();
     let mut ids = Ids::new(options.id_window).charged_to(&options.memory);
+    // The findings record the damage and the repairs that turn up while the files are read.
     let findings = options.findings.clone().unwrap_or_default();
     let timers = Timers::open_or_rebuild(directory, tail.first_sequence()?, &findings)?;
     restore(tail, &mut ids, &timers)?;
@@ -192,11 +205,14 @@ fn new_core(options: Options, directory: PathBuf, tail: Tail, parts: Parts) -> A
     })
 }
 
-/// Reads recent events, to restore their ids and the timers that haven't fired.
+/// Reads recent events, to restore the timers that haven't fired, and the ids by which the stream detects
+/// duplicates.
 fn restore(tail: &Tail, ids: &mut Ids, timers: &Timers) -> Result<(), Error> {
     let next = tail.durable();
+    // The stream remembers the ids of its last `window` events.
     let ids_from = next - ids.window();
-    // The timers need the events from `timers.saved()` on, because their file covers only the earlier ones.
+    // Start early enough for the timers too, but not before the oldest retained event. The timer file covers
+    // only the events before `timers.saved()`.
     let from = ids_from.min(timers.saved()).max(tail.first_sequence()?);
     let mut events = tail.follow(from)?;
     while let Some(stored) = events.next_event()? {
@@ -205,6 +221,7 @@ fn restore(tail: &Tail, ids: &mut Ids, timers: &Timers) -> Result<(), Error> {
         if sequence >= timers.saved() {
             timers.replay(&event, stored.bytes);
         }
+        // An id is an optional field, so an event without such fields needn't be parsed.
         if event.has_fields() && sequence >= ids_from {
             ids.add_stored(&event);
         }
@@ -220,6 +237,7 @@ impl StreamCore {
     ) -> Result<(), Error> {
         let thread = |name: &str| thread::Builder::new().name(name.to_owned()).stack_size(STACK_BYTES);
         let core = Arc::clone(self);
+        // The timer thread exits once `retire_thread` has changed this generation number.
         let generation = self.timers.generation();
         let timer_thread = background::spawn(thread("stream-timers"), move || timer::run(&core, generation));
         let timer_thread = timer_thread.map_err(Error::Thread)?;
@@ -235,6 +253,8 @@ impl StreamCore {
 
     /// Stops accepting events. Events that are already published are still committed.
     pub(super) fn close(&self) {
+        // Consumers may outlive the stream. From here on, each of their writes first checks that no other
+        // owner has opened the directory.
         self.consumers.fence.close();
         let before = std::mem::replace(&mut *self.state(), State::Closed);
         match before {
@@ -242,6 +262,7 @@ impl StreamCore {
             State::Idle(idle) => self.close_idle(*idle),
             _ => {}
         }
+        // Wake everything that waits on the stream, so that it notices the closing.
         self.signal.wake();
         self.timers.wake();
         self.notes.wake();

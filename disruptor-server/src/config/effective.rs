@@ -36,8 +36,11 @@ enum Listed {
 /// Returns [`Error::Config`] with every error in the file.
 pub fn config_settings(path: impl AsRef<Path>) -> Result<Vec<ConfigSetting>, Error> {
     let path = path.as_ref();
+    // The file is read twice. `config` has the effective values, and `document` shows which keys the file
+    // sets, and on which lines.
     let config = Config::open(path, &mut StageKinds::default())?;
     let mut document = Document::open(path)?;
+    // The file may use the key names of BadBatch, another server. Rename them, so that they match `config`.
     translate_badbatch(&mut document)?;
     let written: Value = document.get()?;
     let server = shown_server(&config);
@@ -68,7 +71,9 @@ impl SettingList<'_> {
         match value {
             Value::Object(table) if !table.is_empty() => {
                 for (key, inner) in table {
+                    // Use the key's new name if the key was renamed and the file uses that name.
                     let key = listed_key(key, pointer, self.written);
+                    // A JSON pointer writes `~` as `~0`, and `/` as `~1`.
                     let escaped = key.replace('~', "~0").replace('/', "~1");
                     self.add_all(&format!("{name}.{key}"), &format!("{pointer}/{escaped}"), inner, listed);
                 }
@@ -91,7 +96,7 @@ impl SettingList<'_> {
 
 /// Returns where the file has the value at a JSON pointer, as `FILE:LINE`.
 fn place_of(document: &Document, pointer: &str) -> Option<String> {
-    // A document locates only problems, so this makes one up.
+    // `Document` can find the line only for a `Problem`, so make an empty problem at the pointer.
     let located = document.place_all(vec![Problem::default().at(pointer)]).remove(0);
     Some(format!("{}:{}", located.file?, located.line?))
 }
@@ -102,10 +107,13 @@ fn shown_server(config: &Config) -> Value {
     if server["bind"].is_null() {
         server["bind"] = crate::settings::ADDRESS.into();
     }
+    // `Config` splits the keys of this table among several structs, so merge them again.
     add_keys(&mut server, &json!(config.options));
+    // `config.options` has no defaults for these two keys, so fill in the values that are in effect.
     server["memory"] = json!(crate::memory::limit(config.options.memory));
     server["idle_timeout"] = json!(disruptor_api::TimeSpan(config.options.idle_timeout()));
     if let Some(cluster) = &config.server.cluster {
+        // `to_shown` hides the cluster's secrets.
         server["cluster"] = cluster.to_shown();
         add_keys(&mut server["cluster"], &json!(config.cluster_options));
     }
@@ -139,6 +147,7 @@ pub(super) fn without_passwords(value: &Value) -> Value {
         Value::Array(all) => all.iter().map(without_passwords).collect(),
         Value::String(text) => {
             let Some((scheme, rest)) = text.split_once("://") else { return value.clone() };
+            // The credentials end at the last `@` before the path. An `@` in the path is no separator.
             let before_path = &rest[..rest.find('/').unwrap_or(rest.len())];
             let Some(credentials_end) = before_path.rfind('@') else { return value.clone() };
             format!("{scheme}://***{}", &rest[credentials_end..]).into()
@@ -147,8 +156,10 @@ pub(super) fn without_passwords(value: &Value) -> Value {
     }
 }
 
-/// Returns the name under which a key of the table at `pointer` is listed. A renamed key is listed under its
-/// new name if the file uses only that name.
+/// Returns the name under which a key of the table at `pointer` is listed. `written` is the whole file.
+///
+/// A key that was renamed is still serialized under its old name, so `key` is the old name. This returns the
+/// new name instead if the file uses only that one.
 fn listed_key<'a>(key: &'a str, pointer: &str, written: &Value) -> &'a str {
     let is_written = |key: &str| written.pointer(&format!("{pointer}/{key}")).is_some();
     match renamed::new_name(key) {

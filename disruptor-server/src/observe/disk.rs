@@ -45,6 +45,7 @@ impl DiskUse {
 pub(super) fn space(directory: &Path) -> Option<Space> {
     let system = rustix::fs::statvfs(directory).ok()?;
     let bytes = |blocks: u64| blocks.saturating_mul(system.f_frsize);
+    // `f_bavail` counts the free blocks without those that are reserved for root.
     Some(Space { free: bytes(system.f_bavail), size: bytes(system.f_blocks) })
 }
 
@@ -53,9 +54,10 @@ pub(super) fn space(directory: &Path) -> Option<Space> {
 pub(super) fn used_bytes(directory: &Path) -> u64 {
     let bytes = |entry: fs::DirEntry| match entry.metadata() {
         Ok(metadata) if metadata.is_dir() => used_bytes(&entry.path()),
-        // The unit of `st_blocks` doesn't depend on the file system.
+        // `blocks` counts units of 512 bytes, whatever the file system's block size.
         Ok(metadata) => metadata.blocks() * 512,
         Err(_) => 0,
     };
+    // The two `flatten`s skip an unreadable directory and unreadable entries.
     fs::read_dir(directory).into_iter().flatten().flatten().map(bytes).sum()
 }

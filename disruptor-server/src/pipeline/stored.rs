@@ -1,4 +1,7 @@
 //! The definition in a pipeline's directory.
+//!
+//! The file is *sealed*: its last line is a checksum, written as whitespace. Its *witness* is an empty file
+//! beside it, which shows that the definition was once written.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -13,12 +16,13 @@ use super::{DEFINITION, Pipeline, problems};
 use crate::inputs::export_positions;
 use crate::stages;
 
-/// A copy of the last definition, while the stages that only it had may still have consumers.
+/// A copy of the definition before a change. It exists until the consumers of the removed stages are deleted.
 const PREVIOUS: &str = "previous.json";
 
 /// A definition contains secrets, so only the owner may read its file.
 const DEFINITION_MODE: u32 = 0o600;
 
+/// Reads the stored definition, and verifies its checksum. A mismatch is the error `InvalidData`.
 pub(crate) fn read_definition(directory: &Path) -> Result<api::Definition, Vec<api::Problem>> {
     let help = "correct or restore this file, or make the server's user its owner; the pipeline's events are \
                 intact";
@@ -67,9 +71,11 @@ pub(crate) fn write_definition(directory: &Path, definition: &api::Definition) -
     let old = OldDefinition::read(&path);
     // Write only after a change, because the two syncs add up when a server opens thousands of pipelines.
     if old.has_right_mode() && old.bytes == new_bytes {
+        // The content is right, but a crash may have interrupted its write before the directory was synced.
         finish_earlier_write(&path)?;
     } else {
         files::replace_with_mode(&path, &new_bytes, DEFINITION_MODE)?;
+        // Keep the old modification time if the definition itself hasn't changed.
         old.keep_time_if_same(&path, &new_bytes)?;
     }
     // The witness is an empty file that lets `check_definition_exists` notice a lost definition.
@@ -92,8 +98,8 @@ impl OldDefinition {
         self.metadata.as_ref().is_some_and(|it| it.permissions().mode() & 0o777 == DEFINITION_MODE)
     }
 
-    /// Gives the new file at `path` the old file's time, if only the mode or the checksum is new. Backups
-    /// take that time as the time of the definition's last change.
+    /// Gives the new file at `path` the old file's modification time, if only the mode or the checksum is
+    /// new. Backups take that time as the time of the definition's last change.
     fn keep_time_if_same(&self, path: &Path, new_bytes: &[u8]) -> io::Result<()> {
         // `files::seal` writes the checksum as trailing whitespace.
         let is_same_definition = self.bytes.trim_ascii_end() == new_bytes.trim_ascii_end();
@@ -104,8 +110,8 @@ impl OldDefinition {
     }
 }
 
-/// Syncs the file's directory if the write of the file may have ended before it did that. Every complete
-/// write ends by adding the witness, an empty file beside it.
+/// Syncs the file's directory, in case an earlier write of the file was interrupted before that sync. The
+/// last step of a write adds the witness, an empty file beside it, so with a witness no sync is needed.
 fn finish_earlier_write(path: &Path) -> io::Result<()> {
     if !files::witness(path).exists() {
         files::sync_parent(path)?;
@@ -133,7 +139,7 @@ pub(super) fn read_previous(directory: &Path) -> Option<api::Definition> {
 
 /// Removes the copy that `keep_previous` has stored, once the change of the definition is finished.
 pub(super) fn remove_previous(directory: &Path) {
-    // If the file stays, the next opening finds that nothing is left to do.
+    // A failure is harmless. When the pipeline next opens, it finds no consumers left to remove.
     let _ = fs::remove_file(directory.join(PREVIOUS));
 }
 
@@ -151,7 +157,7 @@ impl Pipeline {
     /// Checks the files beside the stream, and rewrites a damaged definition. Returns what was repaired.
     pub(crate) fn scrub(&self) -> io::Result<Option<String>> {
         let is_rewritten = self.rewrite_damaged_definition()?;
-        // Reading the inputs' positions checks their files.
+        // Read the inputs' positions only to check their files. The result isn't needed.
         export_positions(&self.directory, &self.definition, &self.stream)?;
         if !is_rewritten {
             return Ok(None);
@@ -167,7 +173,7 @@ impl Pipeline {
                 write_definition(&self.directory, &self.definition)?;
                 Ok(true)
             }
-            // A definition that can't be opened for lack of a file descriptor is left to the next pass.
+            // The read has hit a limit of the OS, such as too many open files. The next scrub tries again.
             Err(_) => Ok(false),
         }
     }

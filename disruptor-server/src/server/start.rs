@@ -1,4 +1,7 @@
 //! Starts a server: from its builder to the first response.
+//!
+//! `kinds`, a `StageKinds`, has the kinds of stages that pipelines may use. It also carries what the server's
+//! pipelines share: the services, the memory budget, the idle policy and the crash records.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -63,9 +66,10 @@ impl Server {
         let policy = Policy::new(&config.server, &config.options, &builder.data);
         let app = Arc::new(App::new(pipelines, cluster, observer, policy, acceptor, builder.logs));
 
-        // If the start is slow, a request may arrive before its configured pipeline exists. This lets the
-        // request create the pipeline.
+        // If the start is slow, a request may arrive before its configured pipeline exists. Register these
+        // pipelines as expected, so that such a request creates its pipeline instead of finding nothing.
         app.pipelines.expect(&config.pipelines);
+        // Serving begins when `started` is sent below, or after the maximum delay if the start takes longer.
         let (started, connections) = serve_later(&runtime, listener, &app, max_start_delay(&builder));
         let opener = open_and_create_pipelines(&app, config)?;
         builder.kinds.services.wait_for_recovery(RECOVERY_WAIT);
@@ -80,17 +84,19 @@ impl Server {
 
 /// Reads and checks the configuration, and applies it to the services, the stage kinds and the memory budget.
 fn prepare(builder: &mut Builder) -> Result<(Config, StageKinds), Error> {
-    // Another server may have been started from a clone of this builder. Make sure that the two servers
-    // share no pipelines, services or crash records.
+    // Another server may have been started from a clone of this builder. `apart` makes a copy that shares no
+    // pipelines, services or crash records with that server.
     builder.kinds = builder.kinds.apart();
     // The budget gets its real limit below, once the configuration has been read and checked.
     builder.kinds.set_memory(Budget::new(usize::MAX));
     builder.kinds.services = Services::new(&builder.services)?;
     let (config, mut kinds) = read_config(builder)?;
-    // The builder keeps the policy too, because a reload derives its kinds from the builder.
+    // Set the idle policy in both copies of the kinds: `kinds` is for this start, and a reload derives new
+    // kinds from the builder's.
     builder.kinds.idle = Some(IdlePolicy::new(config.options.idle_timeout()).map_err(Error::Start)?);
     kinds.idle.clone_from(&builder.kinds.idle);
     check_service_directories(builder)?;
+    // Give the services their configured cores and wait strategies.
     place_services(builder, &config)?;
     if config.server.cluster.is_some() {
         kinds.services.set_clustered();
@@ -144,20 +150,22 @@ fn max_start_delay(builder: &Builder) -> Duration {
     if builder.services.is_empty() { MAX_START_DELAY } else { MAX_START_DELAY + RECOVERY_WAIT }
 }
 
-/// Begins to open the stored pipelines, and creates the configured ones. Returns an opener if some pipelines
-/// are left to open in the background.
+/// Begins to open the stored pipelines, and creates the configured ones. If some pipelines are left to open,
+/// this returns the `Opener`, which opens them on background threads.
 fn open_and_create_pipelines(app: &Arc<App>, config: Config) -> Result<Option<Opener>, Error> {
     let openers_app = Arc::clone(app);
     let opener = Opener::start(&app.pipelines, move || log_failures(&openers_app));
     create_pipelines(app, config)?;
-    // Without an opener, all pipelines have been tried. An opener logs the failures when it is done.
+    // Log the pipelines that can't be opened. An opener does that itself when it is done, through the closure
+    // above. Without one, all pipelines have been tried already.
     if opener.is_none() {
         log_failures(app);
     }
     Ok(opener)
 }
 
-/// Starts the background work: the observer's watch, the upkeep of groups, and the return of unused memory.
+/// Starts the background work: the observer's periodic monitoring (`Watch`), the upkeep of consumer groups,
+/// and the return of unused memory to the OS.
 fn start_upkeep(runtime: &Runtime, app: &App) -> Result<Watch, Error> {
     let watch = Watch::start(Arc::clone(&app.observer)).map_err(Error::Start)?;
     runtime.spawn(http::groups::maintain(Arc::downgrade(&app.pipelines)));
@@ -176,7 +184,8 @@ fn serve_later(
     let (started, has_started) = oneshot::channel();
     let serve = http::serve(listener, Arc::clone(app), http::routes(Arc::clone(app)));
     let connections = runtime.spawn(async move {
-        // A failed start drops the sender, which gives the inner error. A timeout gives the outer one.
+        // A failed start drops the sender, which gives `Ok(Err(_))`, and nothing is served. After a timeout,
+        // which gives `Err(_)`, serving begins although the start is still running.
         let has_failed = matches!(tokio::time::timeout(max_delay, has_started).await, Ok(Err(_)));
         if !has_failed {
             serve.await;
@@ -192,6 +201,7 @@ fn join_cluster(
     local: SocketAddr,
 ) -> Result<Option<Arc<Cluster>>, Error> {
     let Some(settings) = &config.server.cluster else { return Ok(None) };
+    // Take the replicas off the list of pipelines that wait to be opened, because the cluster opens them.
     pipelines.find_replicas();
     let scheme = if config.server.tls.is_some() { "https" } else { "http" };
     let default_url = || config.cluster_options.reachable_address(settings, local);
@@ -216,8 +226,8 @@ fn open_observer(
     observer
 }
 
-/// Creates the configured pipelines that don't exist yet. In a cluster, the replicated ones are left to the
-/// cluster.
+/// Creates the configured pipelines that don't exist yet. In a cluster, the replicated ones are only
+/// registered with `want`, and the cluster creates them once it can reach its list of pipelines.
 pub(super) fn create_pipelines(app: &App, config: Config) -> Result<(), Error> {
     for definition in config.pipelines {
         if definition.is_replicated()
@@ -239,6 +249,7 @@ fn create_local_pipeline(app: &App, definition: Definition) -> Result<(), Error>
     if accepts_any_definition && app.pipelines.get(&name).is_some() {
         return Ok(());
     }
+    // `Known` means that the pipeline exists with this definition, and `Other` that it exists with another.
     let has_other_definition = match app.pipelines.create(definition) {
         Ok(Created::New(_) | Created::Known(_)) => false,
         Ok(Created::Other(_)) | Err(Refusal::Conflict(_)) => true,

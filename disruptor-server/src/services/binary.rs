@@ -13,7 +13,8 @@ use super::reply::RequestError;
 pub(super) struct BinaryFormat<D: Declaration> {
     parse: fn(&[u8]) -> Result<D::Input, BoxError>,
     show: fn(&D::Reply, &mut Vec<u8>) -> Result<(), BoxError>,
-    /// True if the log can store a body as it is. The first call decides, because an input may have no initial value.
+    /// True if the log can store a call's body as it is. This depends only on the input's type, but finding
+    /// it out takes a value of that type, so the first call decides.
     is_stored_as_sent: OnceLock<bool>,
 }
 
@@ -49,17 +50,19 @@ impl<D: Declaration> BinaryFormat<D> {
         body: &'a [u8],
     ) -> Result<&'a [u8], RequestError> {
         let input = (self.parse)(body).map_err(invalid_input)?;
-        // If the input's type has `stored_as_binary!(unchecked: …)`, the log takes the body as it is.
+        // If the input's type has `stored_as_binary!(unchecked: …)`, the log stores postcard without checking
+        // that it reads back the same. The body can then go into the log as it is.
         if *self.is_stored_as_sent.get_or_init(|| Binary::is_stored_unchecked(&input)) {
             return Ok(body);
         }
-        // Any other input is encoded again. It is refused if the log would store it as JSON.
+        // Any other input is encoded again, which includes that check. It is refused if the log would store
+        // it as JSON, because a check of the JSON says nothing about postcard.
         let encode_result = Binary::refusing_json(|| connection.encode(&input)).map_err(stored_as_json)?;
         Ok(encode_result?)
     }
 
-    /// Appends a reply as postcard. Fails if the reply wouldn't read back the same. That check uses
-    /// `scratch`.
+    /// Appends a reply to `into` as postcard. Fails if the reply wouldn't read back the same, or if its type
+    /// is stored as JSON. The check encodes the reply into `scratch` first.
     #[inline]
     pub(super) fn show(
         &self,

@@ -1,7 +1,10 @@
-//! What some targets of a route have got of a batch that another target holds up.
+//! Remembers which events of an unfinished batch a route stage has already delivered.
 //!
-//! That can take so long that they forget the ids. So a note of the stage's stream has them until the stored
-//! position has passed the batch. It names each event and its target, because the route may be edited meanwhile.
+//! A route publishes events to other pipelines, its *targets*. If one target fails, the stage retries the
+//! batch, while the other targets are *ahead*: they have their events. A target drops a resent event by its
+//! id, but remembers only recent ids, and the failure may outlast those. So a note in the stage's stream
+//! lists the delivered events until the stage's stored position has passed the batch. The note names each
+//! event together with its target, because the route may be edited meanwhile.
 
 use std::collections::BTreeSet;
 
@@ -30,6 +33,7 @@ fn note_name(stage: &str) -> String {
     format!("route-{}", &digest(stage.as_bytes())[..32])
 }
 
+/// Returns the hash under which the note lists the delivery of the event `id` to `target`.
 fn fingerprint(target: &str, id: &str) -> u64 {
     u64::from_be_bytes(*Sha256::digest(format!("{target} {id}")).first_chunk().expect("it has 32 bytes"))
 }
@@ -37,6 +41,8 @@ fn fingerprint(target: &str, id: &str) -> u64 {
 /// Forgets what a removed stage has routed. Another stage with its name starts from scratch.
 pub(crate) fn forget_routed(stream: &Stream, stage: &str) -> Result<(), Error> {
     let name = note_name(stage);
+    // An empty note lists no events. Write one unless the stage is known to have no note, so that an
+    // unreadable note is overwritten too.
     let has_no_note = stream.note(&name).is_ok_and(|note| note.is_none());
     if has_no_note { Ok(()) } else { stream.save_note(&name, b"") }
 }
@@ -45,6 +51,7 @@ impl Ahead {
     /// Reads the stage's note, which lists the events that some targets have already received from an
     /// unfinished batch. A missing or empty note lists none.
     pub(super) fn load(stream: Stream, stage: &str) -> Result<Self, Failure> {
+        // `Wait` makes the stage retry, without blaming an event.
         let failed =
             |error: &dyn std::fmt::Display| Failure::Wait(format!("cannot read what was routed: {error}"));
         let name = note_name(stage);
@@ -65,6 +72,7 @@ impl Ahead {
 
     /// Records delivered events, each as its target and its id. `last` is the last event of their batch.
     pub(super) fn add<'a>(&mut self, delivered: impl Iterator<Item = (&'a str, &'a str)>, last: Sequence) {
+        // Change a copy, because `save` keeps the old note in memory if the new one can't be written.
         let mut note = self.note.clone();
         note.delivered.extend(delivered.map(|(target, id)| fingerprint(target, id)));
         if note.delivered != self.note.delivered {
@@ -73,15 +81,16 @@ impl Ahead {
         }
     }
 
-    /// Empties the note if its batch ends at or before the event `finished`. The stage's stored position has
-    /// passed that event, so a restart can't send the batch again.
+    /// Empties the note if its batch ends at or before the event `finished`. The caller must have stored a
+    /// position beyond `finished`, so that a restart can't send the batch again.
     pub(super) fn forget_up_to(&mut self, finished: Sequence) {
         if !self.note.delivered.is_empty() && self.note.last <= finished {
             self.save(Note::default());
         }
     }
 
-    /// Replaces the note. After a failure the old note stays in memory too, so the next change tries again.
+    /// Writes `note` to the stream, and keeps it in memory. A failure isn't reported: `self.note` then stays
+    /// as it was, so the next `add` or `forget_up_to` tries again.
     fn save(&mut self, note: Note) {
         let text = serde_json::to_vec(&note).expect("it has only numbers");
         if self.stream.save_note(&self.name, &text).is_ok() {

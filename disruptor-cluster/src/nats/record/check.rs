@@ -1,4 +1,5 @@
-//! The properties that must hold for any message. `fuzz/targets/record.rs` shares this check.
+//! The properties that must hold for any NATS message, however malformed. A valid message holds a *record*,
+//! which is what the leader sends to its standbys. `fuzz/targets/record.rs` shares this check.
 
 use disruptor_engine::Event;
 use disruptor_engine::replica::Batch;
@@ -16,6 +17,8 @@ pub fn check_record(message: &[u8]) {
     let again = match &record {
         Record::Events { first, lengths, bytes } => {
             let mut batch = Batch::default();
+            // Unpack the events as a standby does. The last argument is the first sequence to keep. `needs`
+            // returns `first` for this kind of record, so all events are kept.
             fill(&mut batch, *first, lengths, bytes, record.needs());
             assert_eq!(batch.end() - batch.first(), lengths.len() as i64);
             for sequence in batch.first()..batch.end() {

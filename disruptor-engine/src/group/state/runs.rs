@@ -1,4 +1,9 @@
 //! A group's runs: seals those that have ended, and numbers the leases of the current one.
+//!
+//! A *run* is a period in which a group hands out leases, and each lease contains its run's random id. A run
+//! ends, for example, when the stream closes or its leader changes. The stream may then lose its last events,
+//! and give their sequences to new ones. So an ended run is *sealed* at a sequence, and its leases count only
+//! for the events below that sequence. A run is *inherited* if it was loaded from the files.
 
 use disruptor_runtime::Sequence;
 
@@ -7,8 +12,8 @@ use crate::group::lease;
 use crate::group::stored::{self, Run};
 
 impl GroupState {
-    /// Ends the `Run` that was loaded from the group's files, so that its leases count only for the events
-    /// below `end`.
+    /// Seals the run that was loaded from the group's files, so that its leases, and those of all earlier
+    /// runs, count only for the events below `end`.
     pub(in crate::group) fn seal(&mut self, end: Sequence) {
         if !self.is_inherited {
             // The current run wasn't loaded: the group has begun it itself.
@@ -18,6 +23,7 @@ impl GroupState {
         if is_already_limited {
             return;
         }
+        // The sealed runs are part of the saved state, and the new version makes a save due.
         stored::seal(&mut self.sealed, self.run, end);
         self.version += 1;
     }
@@ -28,9 +34,11 @@ impl GroupState {
         self.sealed.iter().find(|sealed| sealed.id == run).map(|sealed| sealed.end)
     }
 
-    /// Seals an inherited run that isn't sealed yet, without limiting its leases. This is for a
-    /// [mirrored](crate::replica::Mirror) group, whose events are the same on all machines. Every other group
-    /// was sealed when its stream began to lead.
+    /// Seals an inherited run that isn't sealed yet, without limiting its leases.
+    ///
+    /// Only a [mirrored](crate::replica::Mirror) group has such a run, because every other group was sealed
+    /// when its stream began to lead. A mirrored group's events are the same on all machines, so its leases
+    /// need no limit.
     pub(super) fn seal_mirrored(&mut self) {
         self.seal(Sequence::MAX);
     }
@@ -50,7 +58,8 @@ impl GroupState {
     fn begin_own_run(&mut self) {
         // Seal the loaded run, unless it is sealed already.
         self.seal_mirrored();
-        // The new run needs a random id that no sealed run has. The first id tested is the loaded run's own.
+        // Draw random ids until one differs from those of all sealed runs. The loop runs at least once,
+        // because `self.run` is still the loaded run, which is now sealed.
         while self.sealed_end(self.run.id).is_some() {
             self.run = Run::new(self.run.is_rerun);
         }

@@ -1,12 +1,13 @@
-//! Decides whether this server may create a pipeline that is missing from the list.
+//! Decides whether this server may create a pipeline that is missing from the cluster's list of pipelines.
 //!
 //! After NATS has lost its data, a server with an empty disk can't tell a lost pipeline from a new one. If it
-//! created the pipeline, it would start a second history. So it first waits for the other servers, which
-//! announce their replicas by gossip. On Raft, founding the list has waited for them already.
+//! created the pipeline, it would start a second *history*: other events under the same name. So it first
+//! waits for the other servers, which announce their replicas by gossip. On Raft, this wait isn't needed,
+//! because the list is created only after a wait for the other servers.
 //!
-//! A server also asks its peers whether one has a local pipeline of that name, as after a restore. A pipeline
-//! from the configuration waits for every voter, because nobody has decided that a silent one has nothing. An
-//! operator's request passes over a server that is known to be down.
+//! A server also asks its peers whether one has a local (unreplicated) pipeline of that name, as after a
+//! restore. On Raft, a pipeline from the configuration needs an answer from every voter, because a silent one
+//! may have the data. An operator's request needs none from a server that is known to be down.
 //!
 //! A request is [`wire::HAS_PIPELINE`] and the name. The response is one byte, which is 1 if the server has
 //! the pipeline's data.
@@ -46,14 +47,18 @@ pub(in crate::cluster) struct Bootstrap {
 
 /// Whether a member has begun to announce its replicas, and has had the time to finish.
 fn has_announced_replicas(member: &Member) -> bool {
-    // A member's version arrives with the first chunk of its pipeline list.
+    // A member gossips its software version along with the first chunk of its pipeline list, so an empty
+    // version means that no chunk has arrived.
     let has_begun = !member.version.is_empty();
+    // `since` is when this server first saw the member in its current state.
     let may_send_more = member.since.elapsed().is_ok_and(|elapsed| elapsed < ANNOUNCEMENT_DELAY);
     has_begun && !may_send_more
 }
 
 /// Returns the refusal to create a pipeline whose data `peer` has.
 fn refusal_for_data_on(peer: &str, definition: &Definition) -> Refusal {
+    // The peer replicates a service's data by itself, so the caller only has to retry. Any other pipeline
+    // needs an operator's decision.
     if definition.service.is_some() {
         let text = format!("`{peer}` has the service's data, and is about to replicate it");
         return Refusal::Later(Problem::new(text));
@@ -68,7 +73,8 @@ impl Cluster {
     /// may block on DNS.
     pub(super) fn count_servers(&self) -> usize {
         let heard = self.servers_heard_now();
-        // Resolve the seeds before taking the lock.
+        // Only the creation of a service on NATS needs the majority. Computing it resolves the seeds' host
+        // names, so do that before taking the lock.
         let majority = if self.wants_service_on_nats() { Some(self.majority_of_seeds()) } else { None };
         let bootstrap = &mut lock(&self.state).bootstrap;
         if majority.is_some() {
@@ -90,7 +96,8 @@ impl Cluster {
         !self.is_raft() && lock(&self.state).wanted.iter().any(|it| it.service.is_some())
     }
 
-    /// Returns how many servers are a majority of this one and its seeds. The seeds may include this server.
+    /// Returns how many servers are a majority of this one and its seeds, which are the configured addresses
+    /// through which it joins the cluster. A seed that is this server's own address isn't counted again.
     fn majority_of_seeds(&self) -> usize {
         let own = self.membership.address();
         let is_own = |seed: &str| seed.to_socket_addrs().is_ok_and(|mut all| all.any(|it| it == own));
@@ -106,13 +113,15 @@ impl Cluster {
         definition: &Definition,
         creator: Creator,
     ) -> Result<(), Refusal> {
-        // Without the lock, this server could get a pipeline with the name while it asks the others.
+        // The caller must hold the lock on pipeline changes. Otherwise this server could get a pipeline with
+        // the name while it asks the others.
         self.pipelines.assert_changes_locked();
         if self.is_raft() {
             return self.ask_raft_peers(definition, creator);
         }
         self.ensure_enough_servers_heard(definition)?;
-        // Released versions let an operator create an ordinary pipeline beside a local one.
+        // Don't ask the peers if an operator creates a pipeline that isn't a service. Released versions allow
+        // that even if a peer has a local pipeline of the name.
         if creator == Creator::Operator && definition.service.is_none() {
             return Ok(());
         }
@@ -122,12 +131,14 @@ impl Cluster {
     /// On NATS, fails until this server has heard from enough servers to create the pipeline.
     fn ensure_enough_servers_heard(&self, definition: &Definition) -> Result<(), Refusal> {
         let Bootstrap { heard, majority, .. } = lock(&self.state).bootstrap;
+        // `all_servers` stands in for the majority until the seeds are resolved. It may be too high, because
+        // the seeds may include this server.
         let all_servers = self.settings.seeds.len() + 1;
         let expected = match self.options.bootstrap_expect {
             Some(configured) => configured,
             None if definition.service.is_some() => majority.unwrap_or(all_servers),
-            // Released versions let the first server create ordinary pipelines alone, and deployments rely on
-            // it.
+            // A pipeline that isn't a service needs no other server. Released versions behave that way, and
+            // deployments rely on it.
             None => 1,
         };
         tracing::debug!(pipeline = definition.name, heard, expected, "counted the servers before a creation");
@@ -144,8 +155,8 @@ impl Cluster {
         Err(Refusal::Later(Problem::new(text).help(help)))
     }
 
-    /// Fails if a peer has the pipeline's data, or doesn't respond. Only an operator's request passes over a
-    /// silent peer, and only if that peer is known to be down.
+    /// Fails if a peer has the pipeline's data, or doesn't respond. The exception is an operator's request,
+    /// which ignores a silent peer if this server has no connection to it (`has_lost`).
     fn ask_raft_peers(&self, definition: &Definition, creator: Creator) -> Result<(), Refusal> {
         let peers = self.raft_peers_to_ask(creator)?;
         for peer in peers.iter().filter(|peer| *peer != self.node()) {
@@ -177,7 +188,7 @@ impl Cluster {
     }
 
     /// On NATS, asks each active server that gossip knows, and fails if one has the pipeline's data. Silence
-    /// is no error, because servers of the first release don't respond.
+    /// is no error, because servers that run the first release don't answer this request.
     fn ask_members(&self, definition: &Definition) -> Result<(), Refusal> {
         let members = self.membership.members();
         for member in members.iter().filter(|member| member.is_active() && member.name != self.node()) {
@@ -191,7 +202,8 @@ impl Cluster {
     fn ask_peer(&self, peer: &str, definition: &Definition) -> Result<bool, Refusal> {
         let request = [&[wire::HAS_PIPELINE], definition.name.as_bytes()].concat();
         let response = self.backend().request(peer, request, PEER_TIMEOUT).ok().flatten();
-        // The response comes from the peer's `share_has_pipeline`, in which 1 means yes.
+        // The response comes from the peer's `share_has_pipeline`, in which 1 means yes. A missing or empty
+        // response is no answer, and any other means no.
         match response.as_deref() {
             Some([1]) => Err(refusal_for_data_on(peer, definition)),
             None | Some([]) => Ok(false),
@@ -216,15 +228,16 @@ impl Cluster {
         if self.has_local(name) {
             return true;
         }
-        // A conversion registers its record in memory, and then writes it to the pipeline's directory.
+        // A conversion registers the replica's record in memory, and then writes it to the pipeline's
+        // directory. Check both places.
         if self.record(name).is_some_and(|it| it.is_converting) {
             return true;
         }
         if Record::stored(&self.pipelines.directory().join(name)).is_some_and(|it| it.is_converting) {
             return true;
         }
-        // A conversion that fails undoes both, and may have done so since the first check. The pipeline is
-        // then local again.
+        // Check again, because a conversion may have failed since the first check. It has then removed both
+        // records, and the pipeline is local again.
         self.has_local(name)
     }
 }

@@ -1,4 +1,7 @@
 //! The condition of a conditional append: the parameter `expect`, or the header `If-Match`.
+//!
+//! `expect` names the last event of one key, and `If-Match` that of the whole pipeline. Both name an event by
+//! an *id*: its sequence, or `SEQUENCE@TIME`. In `If-Match`, each id is an HTTP entity tag, or *tag*.
 
 use axum::http::header::IF_MATCH;
 use axum::http::{HeaderMap, StatusCode};
@@ -14,18 +17,20 @@ use crate::pipelines::Hosted;
 pub(super) enum Expectation {
     /// The key's last event, whose sequence is -1 if the key has no event.
     Key(LastEvent),
+    /// The key must have no event, apart from any that retention has removed.
     NoRetainedEvent,
     /// The pipeline's last event must be one of these.
     Pipeline(Vec<LastEvent>),
 }
 
-/// Parses the id of an event. `none` stands for the id before the first event.
+/// Parses the id of an event. `none` means that there is no event yet, and becomes the sequence -1.
 fn parse_event(text: &str) -> Option<LastEvent> {
     let id = if text == "none" { "-1" } else { text };
     id.parse().ok()
 }
 
 impl Expectation {
+    /// Reads the request's condition from `expect` or from `If-Match`. Returns `None` if it has no condition.
     pub(super) fn parse(query: &PublishQuery, headers: &HeaderMap) -> Result<Option<Self>, ApiError> {
         let Some(expect) = &query.expect else { return Ok(Self::of_header(headers)) };
         if headers.contains_key(IF_MATCH) {
@@ -47,8 +52,9 @@ impl Expectation {
 
     /// Parses `If-Match`. Returns `None` if the header is missing or `*`, which sets no condition.
     ///
-    /// Tags count with or without quotes. Weak tags count too, because proxies that compress a response
-    /// weaken its tag. A tag that names no event matches nothing.
+    /// A tag is accepted with or without quotes. A weak tag, such as `W/"7"`, is accepted too, because
+    /// proxies that compress a response weaken its tag. A tag that isn't an event's id is dropped. If no tag
+    /// is left, the condition always fails.
     fn of_header(headers: &HeaderMap) -> Option<Self> {
         if !headers.contains_key(IF_MATCH) {
             return None;
@@ -77,7 +83,7 @@ impl Expectation {
     }
 
     /// Whether the condition names an event as `SEQUENCE@TIME`, and this server hasn't committed that
-    /// sequence.
+    /// sequence. A newer leader may have the event, so the caller then checks that this server still leads.
     pub(super) fn is_strictly_ahead_of(&self, hosted: &Hosted) -> bool {
         let committed = hosted.pipeline.stream().committed();
         self.events().iter().any(|event| event.time.is_some() && event.sequence >= committed)
@@ -86,8 +92,9 @@ impl Expectation {
     /// Returns the condition that the stream checks when it appends. `key` is the new events' key, which
     /// `If-Match` ignores. Fails with 412 if the request names only events that this pipeline doesn't have.
     pub(super) fn to_condition<'a>(&self, key: &'a str, hosted: &Hosted) -> Result<Condition<'a>, ApiError> {
-        // The stream compares only sequences, so check the rest of each event's id here. The result still
-        // holds at the append, because a committed event never changes while its pipeline is open.
+        // The stream compares only sequences, so check the rest of each event's id, such as its time, here.
+        // The result still holds at the append, because a committed event never changes while its pipeline is
+        // open. For `Key`, this call is needed only for its error.
         let sequences = self.sequences_in(hosted)?;
         Ok(match self {
             Self::Key(last) => Condition::key(key, event_or_none(last.sequence)),
@@ -96,8 +103,9 @@ impl Expectation {
         })
     }
 
-    /// Returns the sequences of the named events, without those whose id shows that this pipeline doesn't
-    /// have them. Fails with 412 if events are named, and none of them remains.
+    /// Returns the sequences of the events that the request names, leaving out foreign events. An event is
+    /// foreign if its id proves that this pipeline doesn't have it, for example because the pipeline's event
+    /// with that sequence has another time. Fails with 412 if the request names only foreign events.
     fn sequences_in(&self, hosted: &Hosted) -> Result<Vec<Sequence>, ApiError> {
         let Some(first) = self.events().first() else { return Ok(Vec::new()) };
         let own_events = self.events().iter().filter(|event| !event.is_foreign_to(hosted));

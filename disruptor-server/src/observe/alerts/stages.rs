@@ -1,5 +1,8 @@
 //! The alerts about stages and agents. The engine's rules detect the problems, and this module writes the
 //! messages.
+//!
+//! A stage is *served* if the server runs its pipeline, and *embedded* if the program that embeds the server
+//! runs it, as an agent or with `disruptor!`. A stage's *target* is where it sends events.
 
 use std::time::SystemTime;
 
@@ -21,12 +24,16 @@ pub(super) struct Stage<'a> {
 }
 
 impl Stage<'_> {
-    /// Returns the worst problem of the stage.
+    /// Returns the worst problem of the stage. If the stage exceeds no limit, that may still be an embedded
+    /// stage's pause, stop or dead letters.
     pub(super) fn judge(&self, limits: &AlertLimits, now: SystemTime) -> Option<Finding> {
+        // `violations` lists the worst first.
         let worst = self.tracker.violations(limits).first().map(|worst| self.describe(worst, now));
         worst.or_else(|| self.embedded()).map(|finding| finding.in_stage(&self.status.name))
     }
 
+    /// Writes the alert for a limit that the stage exceeds. `Stuck` means that one call of its handler takes
+    /// too long, and `Stalled` that events wait while the stage makes no progress.
     fn describe(&self, violation: &Violation, now: SystemTime) -> Finding {
         let StageStatus { name, position, waiting, .. } = self.status;
         // Name the event at which the work is stuck. For an agent, that is its current event. For a server's
@@ -75,8 +82,12 @@ impl Stage<'_> {
         finding
     }
 
+    /// Writes the alert for a stage that is behind. Its `lag` is all committed events that it hasn't handled.
+    /// `waiting` is the part of the lag that its upstream stages have handled already.
     fn backlog(&self) -> Finding {
         let StageStatus { name, waiting, lag, .. } = self.status;
+        // `speed` is the events handled per second, and `growth` the backlog's change per second. There is a
+        // trend only if the stage makes progress, and has had a large backlog for half a minute.
         let (text, help) = match self.tracker.trend() {
             Some(Trend { speed, growth }) if growth <= 0.0 => (
                 format!(
@@ -140,6 +151,8 @@ impl Stage<'_> {
         target.map_or_else(|| "Fix the cause.".to_owned(), |target| format!("Check that {target} works."))
     }
 
+    /// Returns the advice for a stage that is stuck or stalled, which depends on what the stage may be
+    /// waiting for.
     fn stuck_help(&self) -> String {
         if let Some(target) = &self.details.target {
             return format!(
@@ -161,6 +174,7 @@ impl Stage<'_> {
         .to_owned()
     }
 
+    /// Returns the advice for a stage that makes progress, but too slowly.
     fn slow_help(&self) -> String {
         match &self.details.target {
             Some(target) => {

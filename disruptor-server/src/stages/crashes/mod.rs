@@ -1,10 +1,10 @@
 //! Prevents an event or a stage that crashes the process from crashing it again after every restart.
 //!
 //! Normally, a stage writes nothing, and a record is written only on a fatal signal ([`signals`]). After a
-//! crash, each stage sets a marker while it handles each event of its backlog ([`log`]). If the process
-//! crashes again, the markers identify the suspect events, even if the process was killed. Suspects are
-//! retried one at a time, and [`verdict`] decides what happens to them. [`service`] applies the same records
-//! to a service.
+//! crash, each stage writes a *marker* for each event of its backlog ([`log`]). That is an entry in the file
+//! `.running`, which names the event while the stage handles it. If the process crashes again, the markers
+//! identify the suspect events, even if the process was killed. Suspects are retried one at a time, and
+//! [`verdict`] decides what happens to them. [`service`] applies the same records to a service.
 //!
 //! | module | purpose |
 //! |---|---|
@@ -68,6 +68,7 @@ impl Drop for CrashWatch {
 /// Brings `records` up to date: drops the expired ones, and adds the previous process's crash, if it had one.
 /// Returns the number of crashes in a row, which is 0 after a clean stop.
 fn judge_previous_process(directory: &Path, records: &mut Vec<Record>, now: u64) -> u64 {
+    // A clean stop removes the file `.running`, so there is a crash to read only if that file is still there.
     let crash = log::read(directory);
     verdict::expire(records, now);
     let Some(crash) = crash else { return 0 };
@@ -79,6 +80,7 @@ fn judge_previous_process(directory: &Path, records: &mut Vec<Record>, now: u64)
 
 /// Whether a stage has yet to retry something that may have crashed the process.
 fn has_suspects(records: &[Record]) -> bool {
+    // A paused stage is a suspect too. It only waits before it retries.
     records.iter().any(|record| matches!(record.verdict, Verdict::Suspect | Verdict::Paused))
 }
 
@@ -90,6 +92,7 @@ impl Crashes {
         let stored = records::load(directory);
         let mut records = stored.clone();
         let crashes = judge_previous_process(directory, &mut records, now);
+        // Create this process's `.running`. It replaces the previous process's file, which was read above.
         let log = match log::create(directory, now, crashes) {
             Ok(log) => log,
             Err(error) => {
@@ -102,9 +105,10 @@ impl Crashes {
         if records != stored {
             records::store(directory, &records);
         }
+        // From here on, a fatal signal is recorded in `.running`.
         signals::install();
-        // After a crash, the stages write down which event they are handling. They must keep doing so while
-        // an event is still suspected of a crash, so count at least one crash then.
+        // The stages write down which event they are handling only if `crashes` is above 0. A clean stop
+        // resets that count, so raise it to 1 while an event is still suspected of an earlier crash.
         let crashes = if has_suspects(&records) { crashes.max(1) } else { crashes };
         let open = Arc::new(Open::new(directory, log, crashes, records));
         *lock(&self.0) = Some(Arc::clone(&open));
@@ -125,7 +129,7 @@ pub(crate) struct PipelineCrashes {
 }
 
 impl PipelineCrashes {
-    /// Allows the halted stages to retry.
+    /// Lets the stages that crashes have halted or paused run again, by forgetting their records.
     pub(crate) fn release(&self) {
         self.forget_if(|verdict| matches!(verdict, Verdict::Halted | Verdict::Paused));
     }
@@ -135,6 +139,8 @@ impl PipelineCrashes {
         self.forget_if(|_| true);
     }
 
+    /// Removes this pipeline's records whose verdict `is_obsolete` accepts. Records name their pipeline by a
+    /// hash of its name.
     fn forget_if(&self, is_obsolete: impl Fn(Verdict) -> bool) {
         if let Some(open) = &self.open {
             open.forget_if(hash(&self.pipeline), |record| is_obsolete(record.verdict));

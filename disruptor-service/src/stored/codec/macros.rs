@@ -94,7 +94,8 @@ macro_rules! __stored_as {
             }
         }
 
-        // With `for`, the bound may be false, and the type then has no schema.
+        // A type that doesn't implement `JsonSchema` must still compile, and then has no schema. Rust rejects
+        // a false bound on a concrete type, but not if the bound has a `for<'…>`, hence the unused lifetime.
         impl $crate::StoredSchema for $type
         where
             for<'disruptor> $type: $crate::__private::codec::JsonSchema,
@@ -134,17 +135,21 @@ macro_rules! __stored_as {
 macro_rules! __state_as {
     ($format:ident, $type:ty) => {
         const _: () = {
-            // In a module of its own, neither `State` nor the user's traits are in scope. So `on_timer` is
-            // the type's own method if there is one, and that of `NoMethod` otherwise.
+            // This module finds out whether the type has its own method `on_timer`. Neither the trait `State`
+            // nor the user's traits are in scope here. So `on_timer` is the type's own method if there is
+            // one, and otherwise a `u8` constant of the trait `NoMethod`, which every type implements.
             mod __disruptor_timer {
                 use $crate::__private::codec::timer::*;
 
+                // The name `$type` may not be in scope in this module. The `impl` below the module therefore
+                // passes the type in, as `<Stage as Keeps>::State`.
                 pub(super) struct Stage;
 
                 pub(super) trait Keeps {
                     type State;
                 }
 
+                // A method's function item has the size 0, and the constant of `NoMethod` has the size 1.
                 pub(super) const HAS_METHOD: bool =
                     ::std::mem::size_of_val(&<<Stage as Keeps>::State>::on_timer) == 0;
 

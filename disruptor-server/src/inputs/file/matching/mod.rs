@@ -5,8 +5,20 @@
 //! with the same beginning can't be mistaken for each other. An unmatched file is a copy if it is a prefix of
 //! another file. Otherwise it is new.
 //!
-//! The evidence is used in the order of its strength: first the inode, then a corrected error, then a copy
-//! that an earlier scan has found, and last the content alone (`by_content`).
+//! | term | meaning |
+//! |---|---|
+//! | entry | a file that this scan has found. `index` is its index in `entries` |
+//! | known file | a record of known content. `at` is its index in `all.files`, and `number` its lasting id |
+//! | fingerprint | the length of a file's content, with checksums of its first and last bytes |
+//! | named, rotated | a named entry matches the input's path, as `app.log` does. `app.log.1` is rotated |
+//! | held | an entry that has lost its name, but that the input still has open |
+//! | left out | a known file that is never read, because it is a copy or predates the input |
+//! | missing, gone | a known file without an entry is missing. It is gone once the input stops waiting |
+//! | inherited | a known file that another server may have read, and that this one hasn't found yet |
+//!
+//! Matching tries the strongest evidence first: the inode, then a *correction* (a new version of a file whose
+//! reading stopped at an error), then a copy that an earlier scan has found, and last the content alone
+//! (`by_content`).
 
 mod by_content;
 
@@ -48,6 +60,8 @@ pub(super) struct Rules<'a> {
 }
 
 impl Rules<'_> {
+    /// Returns whether `known` is inherited from another server and, if so, how it belongs to the input's
+    /// path.
     fn inheritance(&self, known: &Known) -> Inheritance {
         if !self.inherited.contains(&known.number) {
             return Inheritance::NotInherited;
@@ -116,10 +130,13 @@ pub(super) fn match_files(
         result: Matches::default(),
     };
     matcher.match_by_inode()?;
+    // The entries that no inode has matched, with originals before their possible copies.
     let unmatched = matcher.unmatched()?;
     matcher.match_corrections(&unmatched)?;
     let unmatched_set = unmatched.iter().copied().collect();
+    // A known file that has disappeared may continue in a copy that an earlier scan has found.
     matcher.hand_over_to_copies(&unmatched_set)?;
+    // Match the remaining entries by their content. `attempt` skips those that the steps above have matched.
     let missing = matcher.missing();
     for index in unmatched {
         matcher.attempt(index, |matcher, index| matcher.match_by_content(index, &unmatched_set, &missing))?;
@@ -180,8 +197,9 @@ struct Rank {
 }
 
 impl Matcher<'_> {
-    /// Runs a step for an entry that isn't matched yet. The step's error is recorded for that entry alone,
-    /// except for `NotFound`, which means that the whole scan is out of date.
+    /// Runs a step for the entry at `index`, unless that entry is matched or has failed already. The step's
+    /// error is recorded for that entry alone. Only `NotFound` is returned, because it means that a file was
+    /// renamed or removed, so that the whole scan is out of date.
     fn attempt(
         &mut self,
         index: usize,
@@ -205,28 +223,32 @@ impl Matcher<'_> {
     fn link(&mut self, known: usize, index: usize) {
         self.entry_of[known] = Some(index);
         self.known_of[index] = Some(known);
+        // Keep the index of names up to date, if it is built already. The file may have a new name.
         if let Some(names) = self.names.get_mut() {
             names.add(&self.entries[index].name, known);
         }
     }
 
-    /// Adds the entry at `index` to the known files, and returns its index there. It isn't linked yet.
+    /// Adds a known file for the entry at `index`, and returns its index in `all.files`. The caller must
+    /// still match the two with `link` or `assign`.
     fn add(&mut self, index: usize) -> usize {
         let at = self.all.add(&self.entries[index]);
         self.entry_of.push(None);
         assert_eq!(self.entry_of.len(), self.all.files.len(), "each known file has a place for its entry");
+        // Keep the index of names up to date, if it is built already.
         if let Some(names) = self.names.get_mut() {
             names.add(&self.entries[index].name, at);
         }
         at
     }
 
+    /// Returns the index that finds this scan's entries by their first bytes.
     fn starts(&self) -> &Starts {
         self.starts.get_or_init(|| Starts::new(self.entries))
     }
 
-    /// Returns the indices of the entries whose first bytes are those of `known`. Only they can have all of
-    /// its content, which `Known::is_continued_by` checks.
+    /// Returns the indices of the entries whose first bytes are those of `known`. These are only candidates:
+    /// the caller must check with `Known::is_continued_by` that an entry has all of the known content.
     fn continuations(&self, known: &Known) -> Vec<usize> {
         self.starts().with_head(known)
     }
@@ -241,6 +263,7 @@ impl Matcher<'_> {
     /// inode and fingerprint.
     fn assign(&mut self, at: usize, index: usize) -> io::Result<()> {
         let fingerprint = new_fingerprint(&self.all.files[at], &self.entries[index])?;
+        // These two calls need the old record, so they come before `move_to` overwrites it.
         self.keep_evidence(at, index, fingerprint.length);
         self.report_if_edited(at, index, fingerprint.length)?;
         self.all.files[at].move_to(&self.entries[index], fingerprint)?;
@@ -249,8 +272,9 @@ impl Matcher<'_> {
         Ok(())
     }
 
-    /// Keeps the old fingerprint of the known file at `at`. The scanner later checks that the entry at
-    /// `index` still matches it, in case the file was written to during the scan.
+    /// Adds the old fingerprint of the known file at `at` to the result's `evidence`. The scanner later
+    /// checks that the entry at `index` still begins with that content, in case the file was written to
+    /// during the scan.
     fn keep_evidence(&mut self, at: usize, index: usize, entry_length: u64) {
         // An entry that is shorter than the old content could never pass that check.
         if let Some(old) = self.all.files[at].fingerprint
@@ -280,18 +304,21 @@ impl Matcher<'_> {
             return Ok(false);
         }
         let Some((count, expected)) = known.published_checksum else { return Ok(false) };
+        // A record without a fingerprint was stored by this program's first release.
         let is_from_first_release = known.fingerprint.is_none();
         if is_from_first_release || length > MAX_VERIFIED_BYTES {
             return Ok(false);
         }
-        // The fingerprint doesn't cover the middle of a file, so only the events can show an edit there.
+        // The fingerprint doesn't cover the middle of a file, so it can't show an edit there. Decode the
+        // first `count` events again, and compare their checksum with that of the published ones.
         let found = checksum_of(entry, options(self.rules.input, known), count)?;
         Ok(found != Some(expected))
     }
 
-    /// Matches the entry at `index` to the known file at `known`, whose published events the entry has in
-    /// different bytes. The stored offsets no longer apply, so the file is read from its start, skipping
-    /// those events. Copies of the old bytes no longer count as copies of this file.
+    /// Matches the entry at `index` to the known file at `known`, of which it is a rewritten version: it
+    /// begins with the events that were published, but its bytes differ. The stored offsets no longer apply,
+    /// so the file is read from its start, skipping those events. Copies of the old bytes no longer count as
+    /// copies of this file.
     fn restart(&mut self, known: usize, index: usize) -> io::Result<()> {
         self.all.files[known].rewind();
         let number = self.all.files[known].number;
@@ -312,11 +339,13 @@ impl Matcher<'_> {
         if !is_pattern {
             return true;
         }
-        // A pattern may match rotated files and copies too. So the name must not look rotated, and must be
-        // the first name of a known file that isn't a copy.
+        // A pattern may match rotated files and copies too. So the name must not look rotated, and a known
+        // file that isn't a copy must have been first found under this name.
         !self.has_rotated_name(entry) && self.is_first_name_of_original(&entry.name)
     }
 
+    /// Whether the entry's name is a rotated form of a name that the input's path matches, such as
+    /// `app.log.1`.
     fn has_rotated_name(&self, entry: &Entry) -> bool {
         self.rules.selector.naming(&entry.name).is_some()
     }
@@ -341,7 +370,8 @@ impl Matcher<'_> {
     /// Returns the indices of the known files that aren't gone, by their device and inode.
     fn known_by_inode(&self) -> HashMap<(u64, u64), usize> {
         let mut files: Vec<_> = self.all.files.iter().enumerate().filter(|(_, it)| !it.is_gone).collect();
-        // If several files have the same inode, the map keeps the last. So sort the missing ones first.
+        // If several known files have the same inode, the map keeps the last. Sort the missing ones first, so
+        // that a file that isn't missing wins.
         files.sort_by_key(|(_, known)| known.missing_since.is_none());
         files.into_iter().map(|(at, known)| ((known.id.device, known.id.inode), at)).collect()
     }
@@ -355,6 +385,7 @@ impl Matcher<'_> {
             // A new file has reused the inode.
             return Ok(());
         }
+        // A version is a file's size and modification time.
         if known.version == entry.version {
             self.match_unchanged(at, index);
             return Ok(());
@@ -367,7 +398,8 @@ impl Matcher<'_> {
         }
         let result = self.match_if_continued(at, index);
         if result.is_err() {
-            // Keep the file matched, so that a temporarily unreadable file isn't reported as missing.
+            // Give the known file its entry anyway, so that a temporarily unreadable file isn't reported as
+            // missing. `known_of` stays unset, so the result has no number for this entry.
             self.entry_of[at] = Some(index);
         }
         result
@@ -396,7 +428,8 @@ impl Matcher<'_> {
     }
 
     /// Returns the indices of the entries that are still to be matched, with originals before their possible
-    /// copies.
+    /// copies. Held and empty entries aren't included. Nor are files that predate the input, which this also
+    /// records as left out.
     fn unmatched(&mut self) -> io::Result<Vec<usize>> {
         let mut queue = Vec::new();
         for index in 0..self.entries.len() {
@@ -413,12 +446,13 @@ impl Matcher<'_> {
     /// Adds the entry at `index` to the `queue` of entries to be matched. A file that predates the input is
     /// recorded as skipped instead, and one without content is ignored.
     fn queue_or_leave_out(&mut self, index: usize, queue: &mut Vec<(Rank, usize)>) -> io::Result<()> {
-        // The file may be a copy that is still being written, and lacks its original's last lines. Read its
-        // size again, so that this size is newer than the original's. The copy is then either complete, or
-        // will still receive all of those lines.
+        // Read the file's size again. The file may be a copy that is still being written, and its size must
+        // be measured later than its original's. The copy then either has the original's last lines, or will
+        // still receive all of them.
         self.entries[index].refresh();
         let entry = &self.entries[index];
-        // The rotated files that the input's very first scan finds are older than the input.
+        // An entry that doesn't match the input's path is a rotated file. If the input's very first scan
+        // finds it, it is older than the input.
         let predates_input = self.rules.is_first && !entry.is_named();
         if predates_input {
             return self.leave_out(index, None);
@@ -445,8 +479,9 @@ impl Matcher<'_> {
             return Ok(false);
         }
         let Some((count, expected)) = known.published_checksum else {
-            // Positions from the first release have no checksum, so the earlier events can't be compared.
-            // Assume that the file was corrected if reading it had stopped at an error.
+            // There is no checksum, so the events can't be compared. This program's first release stored
+            // none, and no fingerprint either. For its records, assume that the file was corrected if reading
+            // it had stopped at an error.
             let is_from_first_release = known.fingerprint.is_none();
             return Ok(is_from_first_release && known.is_invalid);
         };
@@ -469,7 +504,8 @@ impl Matcher<'_> {
     fn may_have_unstored_error(&self, at: usize) -> bool {
         let known = &self.all.files[at];
         let is_partly_read = known.published > 0 && !known.is_read();
-        // A file with a copy may have been truncated instead, and then only the copy has its unread lines.
+        // A file that has a copy may have disappeared because it was copied and truncated, and not because an
+        // error was corrected. Only the copy then has its unread lines.
         let has_copy = || self.all.files.iter().any(|it| it.copy_of == Some(known.number));
         self.has_disappeared(at) && is_partly_read && !has_copy()
     }
@@ -498,6 +534,7 @@ impl Matcher<'_> {
     /// Whether `entry` is a corrected version of the faulty known file at `at`.
     fn is_corrected_by(&self, at: usize, entry: &Entry) -> io::Result<bool> {
         let known = &self.all.files[at];
+        // A correction is recognized by the events that were published, so there must be some.
         if known.published == 0 {
             return Ok(false);
         }
@@ -508,8 +545,9 @@ impl Matcher<'_> {
         if known.is_invalid {
             return self.is_rewritten(known, entry);
         }
-        // No error is stored, so the fault is only suspected. A file that has kept its name may instead have
-        // been copied and truncated, so it is left to `match_by_content`.
+        // No error is stored, so the fault is only suspected. Accept only the same inode under a new name. A
+        // file that has kept its name may instead have been copied and truncated, which `match_by_content`
+        // decides later.
         let is_renamed = known.name != entry.name && known.id.is_same(&entry.id);
         if is_renamed { self.is_rewritten(known, entry) } else { Ok(false) }
     }
@@ -537,6 +575,8 @@ impl Matcher<'_> {
             }
             let Some(copies) = copies_by_original.get(&known.number) else { continue };
             let Some(copy) = self.longest_present(copies) else { continue };
+            // Don't use the copy if an unmatched entry continues the file better, or if the copy is
+            // incomplete and has only bytes that were already read.
             if self.has_better_file(known, &copy, unmatched) || copy.adds_nothing_to(known) {
                 continue;
             }
@@ -576,7 +616,8 @@ impl Matcher<'_> {
                 .skipped
                 .push(format!("{name} was truncated, and its copy lacks the last {lost} bytes"));
         }
-        // The copy's own record is dropped, and its entry goes to the missing file.
+        // The copy's own record is dropped, and its entry goes to the missing file. Unlink the entry first,
+        // because `attempt` skips an entry that is matched.
         self.dropped.insert(copy.number);
         self.known_of[copy.index] = None;
         self.attempt(copy.index, |matcher, index| matcher.assign(at, index))
@@ -601,11 +642,12 @@ impl Matcher<'_> {
             return true;
         }
         // Both have all of the known content. The entry wins only if no program writes to it, and it begins
-        // with the whole copy.
+        // with all the bytes of the copy.
         !self.is_live(entry) && self.entries[copy.index].is_prefix_of(entry).unwrap_or(false)
     }
 
-    /// Returns the known contents that aren't matched to a file yet.
+    /// Returns a searchable index of the known files that have no entry so far, including those that are
+    /// gone, but without the dropped copies.
     fn missing(&self) -> Missing {
         let is_missing =
             |at: &usize| self.entry_of[*at].is_none() && !self.dropped.contains(&self.all.files[*at].number);
@@ -645,12 +687,13 @@ impl Matcher<'_> {
             let is_undecided = postponed_names.contains(&known.name) || self.awaited.contains(&known.number);
             let is_worth_waiting = self.rules.waits && (is_undecided || may_reappear(known, inheritance));
             if is_worth_waiting {
-                // Only a file that is gone counts as being elsewhere.
+                // Keep waiting. `is_elsewhere` applies only to a file that is gone.
                 known.is_elsewhere = false;
                 continue;
             }
             known.is_gone = true;
-            // An inherited file is one that another server may have read, and so may still have.
+            // An inherited file of a pattern is gone only on this server. The server that has read it may
+            // still have it, and `is_elsewhere` makes a later leader expect it again.
             known.is_elsewhere = inheritance == Inheritance::FileOfPattern;
             // The file is replaced if this server had it, and another file now has its name.
             if inheritance == Inheritance::NotInherited && listed_names.contains(&known.name) {
@@ -663,6 +706,7 @@ impl Matcher<'_> {
     /// Returns the result, after marking the files that are gone, and removing the dropped copies and the
     /// oldest gone files from the known files.
     fn finish(mut self) -> Matches {
+        // Translate the indices to numbers first, because removing known files below shifts the indices.
         self.result.numbers = self.known_of.iter().map(|at| at.map(|at| self.all.files[at].number)).collect();
         self.mark_gone_files();
         self.all.files.retain(|known| !self.dropped.contains(&known.number));
@@ -687,13 +731,15 @@ fn new_fingerprint(known: &Known, entry: &Entry) -> io::Result<Fingerprint> {
 /// `entry` is that file now, and has `length` bytes.
 fn has_sign_of_edit(known: &Known, entry: &Entry, length: u64) -> bool {
     let was_written = known.name == entry.name && known.version.modified != entry.version.modified;
-    // An append keeps the inode and changes the length. An edit may replace the inode, or keep the length.
+    // An append keeps the inode and changes the length. So a new inode, or a write that keeps the length,
+    // suggests an edit.
     let looks_appended_to = known.id.is_same(&entry.id) && known.length() != length;
     was_written && !looks_appended_to
 }
 
 /// Whether `entry` may be a new version of `known`, to judge by its name or its inode.
 fn may_be_version_of(known: &Known, entry: &Entry) -> bool {
+    // A left-out file has published nothing, and a replaced file's name belongs to another file.
     if known.is_left_out || known.is_replaced {
         return false;
     }
