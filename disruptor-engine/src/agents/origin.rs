@@ -21,12 +21,14 @@ pub(super) struct Origin<'a> {
 /// The first message in a chain of causes.
 #[derive(Clone, Debug)]
 pub(super) enum Root<'a> {
+    /// The root message's sequence.
     Sequence(Sequence),
     /// The correlation id with which the root message was published.
     Text(Cow<'a, str>),
 }
 
 impl Root<'_> {
+    /// Returns the correlation id for the messages that this root has caused.
     pub(super) fn text(&self) -> Cow<'_, str> {
         match self {
             Self::Sequence(sequence) => sequence.to_string().into(),

@@ -1,4 +1,7 @@
 //! Decides when streams go idle, and how many streams may be active at the same time.
+//!
+//! A stream is *active* unless it is idle. For a short time after it has become active, it also counts as
+//! *waking*, until it *settles*. The numbers of active and of waking streams are limited separately.
 
 mod alarms;
 
@@ -122,6 +125,8 @@ impl IdlePolicy {
         let max_waking = if is_exhausted(memory) { MAX_WAKING_WITHOUT_MEMORY } else { MAX_WAKING };
         let mut admission = lock(&self.0.admission);
         if admission.active >= admission.max_active {
+            // All waiting streams share one timeout. It restarts whenever an active stream gives up its
+            // permit.
             let full_since = *admission.full_since.get_or_insert_with(Instant::now);
             if full_since.elapsed() < ADMISSION_TIMEOUT {
                 return Err(PublishError::Full);
@@ -133,6 +138,8 @@ impl IdlePolicy {
         }
         admission.active += 1;
         admission.waking += 1;
+        // A stream that wakes again so soon gets events regularly. It keeps its full timeout in a crowd of
+        // active streams, unless they near the limit or memory is scarce.
         let is_regular = idle_since.is_some_and(|since| since.elapsed() < self.0.timeout);
         Ok(Permit { policy: self.clone(), memory: memory.clone(), is_regular, is_waking: true })
     }
@@ -175,6 +182,7 @@ impl Drop for Permit {
         self.settle();
         let mut admission = lock(&self.policy.0.admission);
         admission.active -= 1;
+        // There is room for another stream, so the `ADMISSION_TIMEOUT` of the waiting streams starts over.
         admission.full_since = None;
     }
 }

@@ -2,6 +2,9 @@
 //! specifies the format.
 //!
 //! Runs aren't synced. A power failure can therefore damage a run, and the checksums detect the damage.
+//!
+//! A run has a *head*, and then *records*: first its entries, then its blocks. The records are stored in
+//! *pages*, each with a checksum. A *frame* is a batch of events in the journal's segment, with one checksum.
 
 use std::fs::{self, File};
 use std::io::{self, BufWriter, ErrorKind, Write};
@@ -30,6 +33,7 @@ pub(super) struct Entry {
     pub(super) hash: u32,
     /// The event's sequence minus the run's first sequence.
     pub(super) number: u32,
+    /// The event's offset in its segment. `length` and `checksum` are those of the event, too.
     pub(super) offset: u32,
     pub(super) length: u32,
     pub(super) checksum: u32,
@@ -104,6 +108,7 @@ impl Cursor {
         if index >= reader.run.entries {
             return Ok(None);
         }
+        // The stored number counts from the start of its own run. Add the events of the runs before that one.
         let mut entry = reader.entry(index)?;
         let earlier_events = (reader.run.first - first) as u32;
         entry.number += earlier_events;
@@ -120,7 +125,7 @@ impl Run {
         directory.join(format!("{:020}-{:020}.run", self.first, self.end))
     }
 
-    /// Returns the end of the run with this file name.
+    /// Returns the sequence after a run's last event, from a file name of the form `FIRST-END.run`.
     pub(super) fn end_of(path: &Path) -> Option<Sequence> {
         path.file_name()?.to_str()?.strip_suffix(".run")?.split_once('-')?.1.parse().ok()
     }
@@ -129,6 +134,7 @@ impl Run {
         self.entries.saturating_add(self.blocks)
     }
 
+    /// Encodes the head: the magic, the 64-bit fields, the 32-bit fields, and a checksum of all these.
     fn to_bytes(self) -> Vec<u8> {
         let long = [self.first as u64, self.end as u64, self.segment, self.max_time].map(u64::to_le_bytes);
         let short = [self.last_frame, self.frame_checksum, self.entries, self.blocks].map(u32::to_le_bytes);
@@ -199,6 +205,7 @@ impl Run {
 
     /// Writes one run that replaces consecutive runs of a segment. This holds one page of each run in memory.
     pub(super) fn merge(runs: &[Self], directory: &Path) -> io::Result<Self> {
+        // The merged run ends where the last run does, so it takes its end and its last frame from that run.
         let merged = Self {
             first: runs[0].first,
             max_time: runs.iter().map(|run| run.max_time).max().unwrap_or(0),
@@ -285,6 +292,7 @@ impl RunWriter {
         Ok(())
     }
 
+    /// Writes the collected records as a page, followed by its checksum, and begins the next page.
     fn end_page(&mut self) -> io::Result<()> {
         self.file.write_all(&self.page)?;
         self.file.write_all(&Run::page_checksum(&self.head, self.pages, &self.page))?;
@@ -321,6 +329,7 @@ impl RunReader {
     /// Reads a page into `self.bytes`, and verifies its checksum. After a failure, no page counts as cached.
     fn load(&mut self, page: u32) -> io::Result<()> {
         self.page = None;
+        // The last page may have fewer than `PAGE_RECORDS` records.
         let length = (self.run.records() - page * PAGE_RECORDS).min(PAGE_RECORDS) as usize * RECORD_BYTES;
         self.bytes.resize(length + CHECKSUM_BYTES, 0);
         self.file.read_exact_at(&mut self.bytes, HEAD_BYTES as u64 + u64::from(page) * PAGE_BYTES)?;
@@ -337,10 +346,12 @@ impl RunReader {
     }
 
     fn block(&mut self, index: u32) -> io::Result<Block> {
+        // The records of the blocks follow those of the entries.
         self.record(self.run.entries + index).map(Block::from_record)
     }
 
-    /// Returns the first index in `low..high` whose record satisfies `is_reached`, or else `high`.
+    /// Returns the first index in `low..high` whose record satisfies `is_reached`, or else `high`. This is a
+    /// binary search, so all records after that one must satisfy `is_reached` too.
     fn search(
         &mut self,
         mut low: u32,
@@ -368,6 +379,7 @@ impl RunReader {
         // The records of the blocks follow those of the entries.
         let first_block = self.run.entries;
         let last_block = self.run.records() - 1;
+        // The search leaves out the last block, and returns it if no earlier block reaches the time.
         let index = self.search(first_block, last_block, &is_reached)?;
         self.record(index).map(Block::from_record)
     }

@@ -6,6 +6,9 @@
 //! The events take the same queue as a publisher's, or go to the write-ahead log's batches. A replica is tied
 //! to the queue that it has joined. After a failure of the journal it therefore can't append behind a gap,
 //! and its user creates a new one, which continues after the events that are really stored.
+//!
+//! An event's *id* is what duplicates are detected by. A standby remembers the ids, which it needs once it
+//! leads. A *note* is stored as the saved state of a consumer that has the note's name.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,6 +49,7 @@ impl Replica {
     pub fn new(stream: &Stream) -> Result<Self, PublishError> {
         let core = Arc::clone(stream.core());
         let has_write_ahead_log = core.unwritten.is_some();
+        // `join_any` returns the stream's current queue, even on a standby, and wakes an idle stream.
         let queue = if has_write_ahead_log { None } else { Some(core.join_any()?) };
         Ok(Self { next: stream.next_sequence(), core, queue })
     }
@@ -94,6 +98,7 @@ impl Replica {
             self.next = batch.end();
             return Ok(());
         };
+        // The queue holds `ring` events, so a larger batch goes in parts. An atomic batch must stay one part.
         let max_part_events = if is_atomic { usize::MAX } else { self.core.options.ring };
         for part in Encoded::new(batch.bytes(), batch.ends()).parts(max_part_events) {
             self.write_part(queue, part, is_atomic)?;
@@ -102,8 +107,8 @@ impl Replica {
         Ok(())
     }
 
-    /// Appends a part of a batch, and remembers the ids of its events. That can't wait for the whole batch,
-    /// because this part may be stored although a later one fails.
+    /// Appends a part of a batch, and remembers the ids of its events. The ids are added for each part, and
+    /// not after the whole batch, because this part may be stored although a later one fails.
     fn write_part(&self, queue: &Queue, part: Encoded<'_>, is_atomic: bool) -> Result<(), PublishError> {
         let may_have_ids = part.iter().any(Event::is_timer_or_has_id);
         if !may_have_ids {
@@ -115,6 +120,7 @@ impl Replica {
         let mut ids = lock(&self.core.ids);
         let first = self.enqueue(queue, part, is_atomic)?;
         for (sequence, stored) in (first..).zip(part.iter()) {
+            // An id is one of an event's optional fields, so an event without such fields has none.
             if let Some(event) = Event::decode(sequence, stored).filter(Event::has_fields) {
                 ids.add_stored(&event);
             }
@@ -124,6 +130,7 @@ impl Replica {
 
     /// Copies events into the queue, and returns the sequence of the first.
     fn enqueue(&self, queue: &Queue, part: Encoded<'_>, is_atomic: bool) -> Result<Sequence, PublishError> {
+        // This waits for room, so it fails only if the queue is closed. The stream's state may say why.
         self.core.append_copy(queue, part, is_atomic).map_err(|_| {
             let reason = match &*self.core.state() {
                 State::Unavailable(reason) => reason.clone(),
@@ -157,8 +164,9 @@ impl Replica {
     fn may_have_lost_events_before(&self, next: Sequence) -> bool {
         // With a write-ahead log, such a failure loses no event.
         let Some(queue) = &self.queue else { return false };
-        // Events whose fate is still unknown count as lost. A journal that is too damaged to open never
-        // records which events it has lost, so `wait` wouldn't end.
+        // After a failure, the journal is "in doubt" until it has been reopened, and has recorded which
+        // events it lost. Count that time as a loss too. Otherwise `wait` would never end if the journal is
+        // too damaged to open. `queue.epoch` says which opening of the journal this replica has appended to.
         self.core.signal.is_lost(queue.epoch, next - 1) || self.core.signal.is_in_doubt()
     }
 
@@ -181,18 +189,21 @@ impl Replica {
         Ok(())
     }
 
-    /// Saves the state of one of the leader's consumers. A nearly full disk gets no
-    /// [kept ids](crate::Options::keep_ids).
+    /// Saves the state of one of the leader's consumers. If the disk is nearly full, a state that holds [kept
+    /// ids](crate::Options::keep_ids) is skipped without an error.
     ///
     /// # Errors
     /// Returns an [`Error`] if it can't be stored.
     pub fn save_state(&self, state: &SavedState) -> Result<(), Error> {
         let named = self.core.consumers.get_or_add(&state.consumer)?;
         if id_notes::is_id_note(&named.name) && !self.core.has_room_for_ids(state.bytes.len()) {
-            // A failure would hold up the leader's next decision on retention, which makes room. This replica
-            // keeps the ids in memory, and gets the note again from the next leader.
+            // Skip the note instead of failing. A failure would hold up the leader's next decision on
+            // retention, which makes room. This replica keeps the ids in memory, and gets the note again from
+            // the next leader.
             return Ok(());
         }
+        // If this is the state of a consumer group, `replace` first unloads the group, so that it can't
+        // overwrite the new state.
         group::replace(&self.core, &named.name, || named.save_snapshot(state.next, &state.bytes))?;
         if named.name == RETENTION_NOTE {
             // This state is the leader's decision on retention. Retention keeps the events that the stored
@@ -209,6 +220,8 @@ impl Replica {
     /// # Errors
     /// Returns an [`Error`] if its files can't be removed.
     pub fn remove_consumer(&self, name: &str) -> Result<(), Error> {
+        // If the name belongs to a consumer group, `replace` first unloads the group, so that it can't write
+        // its files again.
         match group::replace(&self.core, name, || self.core.consumers.remove(name)) {
             Ok(()) => {}
             // The consumer is reading this stream, so it stays.
@@ -259,6 +272,7 @@ impl Replica {
         for consumer in self.core.consumers.all() {
             consumer.store()?;
         }
+        // Retention keeps the events that the stored positions need, so it may now remove more.
         self.core.update_retention();
         Ok(())
     }

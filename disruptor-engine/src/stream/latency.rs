@@ -28,7 +28,9 @@ struct Measured {
 }
 
 impl Latencies {
-    /// Records the sync of a batch whose first event was published at `since`.
+    /// Records the sync of a batch whose first event was published at `since`. `awaits_commit` means that the
+    /// stream is replicated, so the batch is committed later, and `commit` measures that wait. Does nothing
+    /// until someone has asked for the histograms.
     pub(super) fn sync(&self, events: Range<Sequence>, since: Instant, awaits_commit: bool) {
         let Some(measured) = self.0.get() else { return };
         let mut measured = lock(measured);

@@ -14,6 +14,10 @@
 //!
 //! A standby has no publishers. It adds the leader's committed batches at the same end, and moves its empty
 //! queue past them, so that it can begin to lead at any time.
+//!
+//! Here *the log* always means the write-ahead log, and the *window* is the recent batches that a stream
+//! keeps in memory for its readers. An *id* is an event's id or idempotency key, by which duplicates are
+//! detected.
 
 use std::collections::VecDeque;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -113,7 +117,8 @@ impl Inner {
         }
     }
 
-    /// Whether the journal should write the committed events now.
+    /// Whether the journal should write the committed events now: someone waits for that, or they may fill a
+    /// large batch.
     fn is_due(&self) -> bool {
         self.wanted > self.written || self.bytes >= FULL_BATCH_BYTES
     }
@@ -162,12 +167,14 @@ impl Unwritten {
         queue
     }
 
-    /// Wakes the journal's thread and the log's task, because the stream is closed.
+    /// Wakes the journal's thread and the log's task, because the stream is closed or the log has detached.
     pub(super) fn wake(&self) {
         self.lock().wake_taker();
         self.changed.notify(usize::MAX);
     }
 
+    /// Returns the batch with this event, unless the journal has the event already, or the log hasn't taken
+    /// it.
     pub(crate) fn find(&self, sequence: Sequence) -> Option<Arc<Batch>> {
         let batches = &self.lock().batches;
         let index = batches.partition_point(|batch| batch.end() <= sequence);
@@ -233,7 +240,8 @@ impl Unwritten {
         MissingEvents { sequences: inner.written.min(end)..end, batches }
     }
 
-    /// Forgets the events below this sequence, which readers now find in the journal.
+    /// Forgets the events below this sequence, which readers now find in the journal. Wakes the threads that
+    /// wait for the journal to have them.
     pub(super) fn set_written(&self, written: Sequence) {
         let mut inner = self.lock();
         let count = inner.batches.partition_point(|batch| batch.end() <= written);
@@ -246,7 +254,8 @@ impl Unwritten {
 }
 
 impl StreamCore {
-    /// Returns the sequence below which the journal has every event.
+    /// Returns the sequence below which the journal has every event. With a write-ahead log, this can be
+    /// lower than `synced`, which then counts the log's syncs.
     pub(super) fn written(&self) -> Sequence {
         self.unwritten.as_ref().map_or_else(|| self.synced(), |unwritten| unwritten.lock().written)
     }
@@ -257,6 +266,8 @@ impl StreamCore {
         let Some(unwritten) = &self.unwritten else { return end };
         let end = end.min(self.signal.committed());
         let is_written = || unwritten.lock().written >= end;
+        // An idle stream has no journal thread, so each round also tries to wake the stream. The wait is
+        // short, so that a refused wake-up is retried, and a failure of the journal is noticed.
         while !is_written() {
             unwritten.request_write(end);
             if self.wake_journal().is_err() {
@@ -273,7 +284,8 @@ impl StreamCore {
         match self.join_any() {
             // `Full` only means that the stream isn't awake yet.
             Ok(_) | Err(PublishError::Full) => Ok(()),
-            // The stream is closing, but the journal's thread is still writing its last events.
+            // The stream is closing, but the journal's thread is still writing its last events. `has_written`
+            // turns true only once the stream has stopped writing for good.
             Err(PublishError::Closed) if !self.has_written() => Ok(()),
             Err(error) => Err(error),
         }
@@ -293,8 +305,9 @@ impl StreamCore {
     pub(crate) fn append_committed(&self, batch: &Arc<Batch>) -> Result<(), PublishError> {
         let unwritten = self.unwritten.as_ref().expect("the stream has a write-ahead log");
         let _committing = unwritten.lock_commits();
-        // A restart may have left a part of the batch in the journal. The rest may be large, so it is copied
-        // without locking `inner`, which the log's thread needs.
+        // After a restart, the journal may already have the first part of the batch. Then commit only the
+        // rest. That rest may be large, so it is copied without locking `inner`, which the log's thread
+        // needs.
         let first_unknown = unwritten.end();
         if batch.first() < first_unknown && first_unknown < batch.end() {
             return self.commit_batch(unwritten, &Arc::new(batch.rest(first_unknown)));
@@ -315,6 +328,7 @@ impl StreamCore {
             // This happens only on a standby. The leader has taken all events from its own queue.
             self.add_leaders_events(&mut inner, batch)?;
         }
+        // The batch may be committed already, as when the log commits it again after a restart.
         if end <= self.signal.committed() {
             return Ok(());
         }
@@ -327,7 +341,7 @@ impl StreamCore {
         drop(inner);
 
         if has_unknown_events {
-            // This looks at every event, so it doesn't lock `inner`.
+            // This step looks at every event, so it runs after `inner` is unlocked.
             self.remember_ids_and_timers(batch);
         }
         self.announce_commit(end);
@@ -342,6 +356,8 @@ impl StreamCore {
 
     /// Lets the readers and the publishers know that the events below `end` are committed.
     fn announce_commit(&self, end: Sequence) {
+        // The confirmer is the named consumer whose position marks the committed events of a replicated
+        // stream. Here the log decides on commits, so that position only has to follow.
         if let Some(confirmer) = &self.confirmer {
             confirmer.move_to(end);
         }
@@ -353,7 +369,8 @@ impl StreamCore {
     /// first.
     fn start_due_write(&self, unwritten: &Unwritten) {
         if self.is_idle() {
-            // If the stream may not wake now, the next commit or flush tries again.
+            // Asking for the queue wakes the stream. If it may not wake now, the next commit or flush tries
+            // again.
             let _ = self.join_any();
         }
         unwritten.changed.notify(usize::MAX);
@@ -367,6 +384,7 @@ impl StreamCore {
             return Err(PublishError::Unavailable { reason });
         }
         inner.push(Arc::clone(batch));
+        // Move the empty queue along, so that it assigns the right sequences once this standby leads.
         if let Some(queue) = &inner.queue {
             queue.skip_to(batch.end());
         }
@@ -375,6 +393,7 @@ impl StreamCore {
 
     /// Lets a standby know the ids and the timers of the leader's events, which it needs once it leads.
     fn remember_ids_and_timers(&self, batch: &Batch) {
+        // The lock on the ids is taken only at the first event that needs it, and then kept for the batch.
         let mut ids = None;
         for (sequence, stored) in (batch.first()..).zip(batch.iter()) {
             if Event::is_timer_or_has_id(stored)
@@ -431,7 +450,8 @@ impl WriteAhead {
     /// and has no more. Cancelling the future loses nothing.
     pub async fn take(&self) -> Option<Vec<Arc<Batch>>> {
         let core = &self.0;
-        // Take no events while a consumer is further behind than its `hold` allows.
+        // Backpressure: take no events while a consumer lags by more than the limit that it has set with
+        // `hold`. A closed stream must hand out its last events regardless.
         let may_take = || !core.consumers.must_wait(self.unwritten().end()) || core.is_closed();
         core.signal.wait_until_async(may_take).await;
         std::future::poll_fn(|context| self.poll_take(context)).await
@@ -441,6 +461,8 @@ impl WriteAhead {
     /// more events.
     fn poll_take(&self, context: &Context<'_>) -> Poll<Option<Vec<Arc<Batch>>>> {
         let mut inner = self.unwritten().lock();
+        // The waker is stored twice. This copy is woken when the stream gets a new queue or closes.
+        // `try_take` gives the queue another copy, which is woken for new events.
         inner.taker = Some(context.waker().clone());
         let mut waiting = Waiting::default();
         let taken = match &inner.queue {
@@ -460,6 +482,7 @@ impl WriteAhead {
         // Events that were published without a time get it now.
         taken.stamp();
         let first = inner.end;
+        // The queue may hold an empty batch, such as one that it had only prepared for further events.
         let batches: Vec<_> =
             taken.batches.drain(..).filter(|it| !it.ends().is_empty()).map(Arc::new).collect();
         for batch in &batches {
@@ -474,7 +497,8 @@ impl WriteAhead {
         batches
     }
 
-    /// Adds the timers among a batch's events to the stream's timers.
+    /// Adds the timers among a batch's events to the stream's timers. They can't fire until they are
+    /// committed.
     fn register_timers(&self, batch: &Batch) {
         for (sequence, event) in (batch.first()..).zip(batch.iter()) {
             if Event::is_timer(event) {
@@ -549,7 +573,9 @@ impl WriteAhead {
     /// Returns [`Error::Io`] if they can't be stored.
     pub fn store_positions(&self) -> Result<(), Error> {
         self.0.consumers.store_moved()?;
+        // Storing opens the consumers' files, and an idle stream shouldn't keep them open.
         self.close_files_if_idle();
+        // Retention keeps the events that the stored positions need, so it may now remove more.
         self.0.update_retention();
         Ok(())
     }
@@ -565,8 +591,9 @@ impl WriteAhead {
     #[must_use]
     pub fn consumers_version(&self) -> u64 {
         let mut hasher = DefaultHasher::new();
+        // Leave out the confirmer, the consumer whose position only follows the commits.
         for named in self.0.consumers.all().iter().filter(|it| !self.0.is_confirmer(it)) {
-            // The address stands for the consumer's identity.
+            // The address tells a consumer from an earlier one that had the same name.
             (Arc::as_ptr(named), named.position(), named.saves()).hash(&mut hasher);
         }
         hasher.finish()

@@ -1,4 +1,8 @@
 //! Health, metrics and version.
+//!
+//! An *outage* means that a pipeline takes no events. A *grant* is what a token may do, and a *scoped* token
+//! covers only some pipelines. An *embedded* pipeline is a declared pipeline or an engine of agents, which
+//! the program that embeds the server runs itself.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -44,6 +48,7 @@ pub(super) async fn health(State(app): State<Shared>, access: Access) -> Respons
             if policy.grants.is_empty() { (name, outage.reason) } else { redact_outage(name, may_see) };
         problems.insert(name, text);
     }
+    // Without an outage, the status is the level of the worst alert. `None` selects no single pipeline.
     let status = if problems.is_empty() { app.observer.status(None) } else { HealthStatus::Critical };
     respond(problems, status)
 }
@@ -51,6 +56,7 @@ pub(super) async fn health(State(app): State<Shared>, access: Access) -> Respons
 /// Returns the name and the text with which an outage is shown without its reason. The text says where to
 /// find more. A pipeline's name is hidden too, unless the caller `may_see` it.
 fn redact_outage(name: String, may_see: impl Fn(&str) -> bool) -> (String, String) {
+    // `CLUSTER` is no pipeline's name. It stands for all replicated pipelines while their names are unknown.
     if name == CLUSTER {
         (name, "see the alerts".to_owned())
     } else if may_see(&name) {
@@ -163,6 +169,7 @@ pub(super) async fn version() -> Response {
     ),
 )]
 pub(super) async fn metrics(State(app): State<Shared>, access: Access) -> Response {
+    // A scoped token gets only the metrics of its pipelines, and none of the server itself.
     if access.is_scoped() {
         return text_response(app.observer.metrics_of(&|name| access.allows(&app, name)));
     }

@@ -15,6 +15,7 @@ const NAME: &str = "standard input";
 impl Kind for StdinInput {
     fn check(&self, sources: &Sources) -> Vec<Problem> {
         let mut problems = Vec::new();
+        // `is_local` is true under `disruptor run`, and false on a server.
         if !sources.is_local {
             let help = "use `disruptor run`, or publish with `disruptor event publish`";
             problems.push(Problem::new("a server has no standard input").at("").help(help));
@@ -23,7 +24,9 @@ impl Kind for StdinInput {
         problems
     }
 
+    /// Returns the function that the input's thread runs. It shows in the input's status how reading ended.
     fn build(&self, _: &Context<'_>, mut feed: Feed) -> Box<dyn FnOnce() + Send> {
+        // The empty string is the file's name, which standard input doesn't have.
         let decoder = Decoder::new(reading::options(Some(self.form), &self.csv, ""));
         let reading = Reading::new(NAME.to_owned(), decoder, self.skip_mistakes);
         Box::new(move || match read(reading, &mut feed) {
@@ -37,6 +40,7 @@ impl Kind for StdinInput {
     }
 }
 
+/// Publishes the events from standard input until it ends. Compressed input is detected and decompressed.
 fn read(mut reading: Reading, feed: &mut Feed) -> Result<(), Stop> {
     let failed = |error: io::Error| Stop::Error(format!("{NAME}: {error}"));
     let mut input = super::memory::decompress(io::stdin()).map_err(failed)?.reader;
@@ -50,6 +54,7 @@ fn read(mut reading: Reading, feed: &mut Feed) -> Result<(), Stop> {
         }
         reading.publish(feed)?;
     }
+    // The end of the input completes a last event that has no newline, so publish once more.
     reading.decoder.finish();
     reading.publish(feed)
 }

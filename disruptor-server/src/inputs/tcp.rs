@@ -1,4 +1,7 @@
 //! Reads one event per line from every client that connects.
+//!
+//! With the option `answers`, a client gets a line in response to each event. A `Feed` publishes the events,
+//! and its `Progress` holds the input's status and its stop flag.
 
 use std::fmt;
 use std::io::{self, ErrorKind, Read, Write};
@@ -96,9 +99,11 @@ fn address(input: &TcpInput, sources: &Sources) -> Result<SocketAddr, Problem> {
     Err(problem("other machines could connect to this address").help(help).code(Code::NotAllowed))
 }
 
+/// Runs the input's thread: listens, and accepts clients until the input is told to stop.
 fn run(input: &TcpInput, address: Result<SocketAddr, Problem>, feed: &Feed, account: &Account) {
     let progress = &feed.progress;
     let Some(listener) = bind(input, &address, progress) else { return progress.end() };
+    // Show the input as running. A failed attempt to listen has shown it as waiting.
     progress.resume();
     if let Ok(address) = listener.local_addr() {
         progress.listens(address.to_string());
@@ -123,7 +128,8 @@ fn run(input: &TcpInput, address: Result<SocketAddr, Problem>, feed: &Feed, acco
     progress.end();
 }
 
-/// Tries to listen until that succeeds. Returns `None` if the input is told to stop first.
+/// Tries to listen until that succeeds, and shows each failure in the input's status. Returns `None` if the
+/// input is told to stop first. If `address` is an error, every attempt fails with that error.
 fn bind(input: &TcpInput, address: &Result<SocketAddr, Problem>, progress: &Progress) -> Option<TcpListener> {
     loop {
         let bound = match address {
@@ -133,6 +139,7 @@ fn bind(input: &TcpInput, address: &Result<SocketAddr, Problem>, progress: &Prog
         match bound {
             Ok(listener) => return Some(listener),
             Err(error) => {
+                // This only sets the status to waiting. The pause comes below.
                 progress.wait(format!("cannot listen on {}: {error}; choose another address", input.bind))
             }
         }
@@ -162,6 +169,7 @@ fn admit(
         progress.warn(text);
         return;
     }
+    // The connection's memory counts against the client's address too, besides the pipeline.
     let account = account.clone().with_client(peer);
     let Some(reservation) = account.try_reserve(Use::Connections, CONNECTION_BYTES) else {
         let text = "the server has no memory for another connection now: retry, or raise `server.memory`";
@@ -178,6 +186,8 @@ fn admit(
             if let Err(reason) = serve(stream, &input, feed, &account) {
                 progress.warn(reason);
             }
+            // These drops move both values into the thread, so that the connection is counted, and its memory
+            // reserved, until it ends.
             drop(connection);
             drop(reservation);
         });
@@ -193,7 +203,7 @@ fn is_ready(listener: &TcpListener) -> bool {
     poll(&mut [PollFd::new(listener, PollFlags::IN)], Some(&limit)).is_ok_and(|ready| ready > 0)
 }
 
-/// Tells a client why it is rejected, if acks are enabled.
+/// Closes a connection. If the input sends responses, the client is first told why.
 fn turn_away(mut stream: TcpStream, input: &TcpInput, text: &str) {
     if input.answers {
         // Ignore errors, because the client may already have disconnected.
@@ -217,7 +227,9 @@ impl LongLine {
             && self.reservation.account().is_contended(Use::Inputs)
     }
 
-    /// Reserves the memory if the incomplete line is longer than a chunk, and otherwise releases it.
+    /// Reserves the memory if the incomplete line is longer than a chunk, and otherwise releases it. Waits
+    /// until the memory is available, or the input is told to stop. The client's time for the line begins
+    /// after that.
     fn adjust_memory(&mut self, buffered_bytes: usize, progress: &Progress) {
         if buffered_bytes <= CHUNK_BYTES {
             self.reservation.resize(0);
@@ -267,6 +279,7 @@ fn serve(mut stream: TcpStream, input: &TcpInput, mut feed: Feed, account: &Acco
         };
         // The client gets the responses so far even if publishing has stopped.
         stream.write_all(&responses).map_err(lost)?;
+        // `skip` counts the failure as a skipped line in the input's status, and records the reason.
         if let Err(Stop::Error(reason)) = &published {
             feed.progress.skip(format!("{client}: {reason}"));
         }
@@ -314,6 +327,7 @@ fn receive(stream: &mut TcpStream, chunk: &mut [u8], decoder: &mut Decoder) -> i
 fn publish_without_responses(decoder: &mut Decoder, feed: &mut Feed) -> Result<(), Stop> {
     let skips_errors = false;
     for found in decoder {
+        // If the data isn't JSON, `with_formats` adds a hint about the other formats to the error.
         let events = found.map_err(|error| Stop::Error(reading::with_formats(error).to_string()))?;
         for outcome in feed.publish(&events, None, skips_errors)? {
             if let Outcome::Refused(reason) = outcome {
@@ -333,6 +347,7 @@ fn publish_with_responses(
 ) -> Result<(), Stop> {
     let skips_errors = true;
     for found in decoder {
+        // If the data isn't JSON, `with_formats` adds a hint about the other formats to the error.
         match found.map_err(reading::with_formats) {
             Ok(events) => {
                 for outcome in feed.publish(&events, None, skips_errors)? {

@@ -20,6 +20,7 @@ impl Services {
                 problems.push(self.unknown(name).at(table));
                 continue;
             };
+            // An empty list of cores, or no wait strategy, keeps what the service's builder has set.
             let cores = options.cores.clone().unwrap_or_default().0;
             if let Err(error) = host.backend.place(cores, options.wait_strategy.map(Into::into)) {
                 let problem = Problem::new(format!("the service `{name}` can't run on these cores: {error}"));
@@ -29,6 +30,7 @@ impl Services {
         problems
     }
 
+    /// Returns the problem for a configured name that none of the program's services has.
     fn unknown(&self, name: &str) -> Problem {
         let known: Vec<_> = self.all().map(|host| host.name.as_str()).collect();
         let help = match closest(name, known.iter().copied()) {

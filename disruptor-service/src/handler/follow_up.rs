@@ -30,6 +30,7 @@ impl<I> FollowUp<I> {
     ///
     /// If the input can't be stored, the effect fails when its handler returns.
     pub fn call(&mut self, input: &I) {
+        // This only collects the input, or the first error. Both are acted on once the handler has returned.
         let encoded = (self.encode)(&mut self.buffer, input);
         match encoded.and_then(|bytes| within_limit(bytes, self.max_input_bytes)) {
             Ok(bytes) => self.inputs.push(bytes),
@@ -44,7 +45,7 @@ impl<I> fmt::Debug for FollowUp<I> {
     }
 }
 
-/// Copies an input that the service will log later, unless the log would reject it then.
+/// Copies an encoded input, which the service will log later. Fails if it is too large for the log.
 pub(crate) fn within_limit(input: &[u8], max_bytes: usize) -> Result<Vec<u8>, String> {
     if input.len() > max_bytes {
         return Err(format!("it has {} bytes, and the log's `max_event` allows {max_bytes}", input.len()));

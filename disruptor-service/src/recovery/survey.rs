@@ -39,7 +39,9 @@ pub(crate) struct Survey {
 }
 
 impl Survey {
-    /// Returns the data as it would be if this manifest were recorded, and this snapshot were the only one.
+    /// Returns the survey as it would be if this manifest were recorded, and this snapshot were the only one.
+    /// The replay tool plans with it, to see whether a replay can start at that snapshot. The copy has no
+    /// stored outputs, pending effects or rerouted shards, so they can't affect that plan.
     pub(crate) fn with_only(&self, snapshot: Option<&Candidate>, manifest: &Manifest) -> Self {
         Self {
             log: self.log.clone(),
@@ -64,7 +66,8 @@ pub(crate) struct Candidate {
 }
 
 /// Reads the snapshots, the manifest and the effects' positions. A damaged snapshot is left out, and reported
-/// as the survey's `problem`.
+/// as the survey's `problem`. `recipe` is needed to run this build's shard routing, and `decisions` to
+/// reconstruct a missing manifest.
 pub(crate) fn survey<D: Declaration>(
     log: &impl Source,
     recipe: &Recipe<D>,
@@ -80,10 +83,13 @@ pub(crate) fn survey<D: Declaration>(
     // A manifest and a snapshot both name the stateful stages.
     let knows_stages = stored_manifest.is_some() || newest.is_some();
     let manifest = stored_manifest.unwrap_or_else(|| {
+        // Without a manifest, a note lists the effects. A missing or unreadable note counts as no effects.
         let effects = log.listed_effects().ok().flatten().unwrap_or_default();
         infer(newest, decisions, &effects)
     });
     let pending_effects = log.pending_effects()?;
+    // A snapshot holds sample inputs, with the worker that each reached. Route them again with this build, to
+    // find the shards that would choose another worker.
     let rerouted = newest.map_or_else(Vec::new, |it| routes::rerouted(recipe, it, &manifest, config));
     Ok(Survey {
         log: sequences,
@@ -105,6 +111,7 @@ fn read_snapshots(
     problem: &mut Option<String>,
 ) -> Result<Vec<Candidate>, Failure> {
     let mut snapshots = Vec::new();
+    // `NOTES` has the names of the notes in which the log stores snapshots, one in each note.
     for name in NOTES {
         let Some(bytes) = read_snapshot_note(log, name, problem)? else { continue };
         let snapshot = match Snapshot::decode(&bytes) {
@@ -168,8 +175,9 @@ fn read_manifest(
     Ok(copies.chain(from_note).max_by_key(|it| it.generation))
 }
 
-/// Reconstructs a manifest for data that was stored without one. The stateful stages follow from the snapshot
-/// and from the recorded `new_stages`, and `effects` has the names of the effects.
+/// Reconstructs a manifest for data that was stored without one. The stateful stages are those with a state
+/// in the snapshot, and those in `decisions.new_stages`. That map has each stage that was added to an
+/// existing log, with the first sequence that it handles. `effects` has the names of the effects.
 fn infer(snapshot: Option<&Snapshot>, decisions: &Decisions, effects: &[String]) -> Manifest {
     let saved = snapshot.map_or(&[][..], |it| &it.states);
     let mut stages = infer_saved_stages(saved, decisions);
@@ -182,6 +190,7 @@ fn infer(snapshot: Option<&Snapshot>, decisions: &Decisions, effects: &[String])
         // A stage that had started before the snapshot would have a state in it, unless it was removed.
         let was_removed = snapshot.is_some_and(|snapshot| first_sequence < snapshot.cursor.next);
         if was_removed {
+            // The manifest lists removed stages as `retired`, so that no other stage gets their ids.
             retired.push(name.clone());
         } else {
             stages.push(stateful_stage(name, first_sequence));
@@ -199,6 +208,7 @@ fn infer_saved_stages(saved: &[Saved], decisions: &Decisions) -> Vec<Stage> {
     // A snapshot has one state for each worker of a stage.
     for workers in saved.chunk_by(|one, other| one.stage == other.stage) {
         let name = &workers[0].stage;
+        // `new_stages` has the stages that were added to an existing log. Any other stage began at 0.
         let first_sequence = decisions.new_stages.get(name).copied().unwrap_or(0);
         stages.push(Stage { workers: Some(workers.len()), ..stateful_stage(name, first_sequence) });
     }

@@ -1,4 +1,7 @@
 //! Responds to requests from standbys.
+//!
+//! The *log* is the replicated log in JetStream. A *term* is one leader's time in office. A request that
+//! names a term is meant only for that term's leader.
 
 use bytes::Bytes;
 use disruptor_engine::replica::Batch;
@@ -53,16 +56,20 @@ impl Leading<'_> {
     /// A response that may be large is kept in `downloads`. This returns its first part, and the standby gets
     /// the others with `Ask::Part`.
     fn carry_out(&mut self, ask: Ask, is_paged: bool) -> Result<Option<Bytes>, Error> {
+        // A response must fit into one NATS message, so it has the same size limit as a record of the log.
         let size = self.record_size();
         let mut batch = Batch::default();
         let response = match ask {
             Ask::Events { from } => {
-                // Serve only events that are already in the log. Later events may be discarded, because
-                // another node may have taken over without this node knowing.
+                // Only earlier versions send this request. Serve only events that are already in the log.
+                // Later events may be discarded, because another node may have taken over without this node
+                // knowing.
                 self.source.read_stored(from..self.checkpoint.next, &mut batch, size)?;
                 Some(self.encoder.events(&batch))
             }
             Ask::Stored { term, from, to } if term == self.term.id => {
+                // `whole` means that the batch never ends within a conditional append, so it can exceed
+                // `size`.
                 self.source.read_stored_whole(from..to, &mut batch, size)?;
                 self.downloads.begin(self.encoder.events(&batch).into(), size).map(Bytes::from)
             }
@@ -75,6 +82,8 @@ impl Leading<'_> {
             }
             Ask::Part { id, offset } => self.downloads.part(id, offset, size).map(Bytes::from),
             Ask::Handover { to } if to != self.node.own_name() && self.has_begun => {
+                // `has_begun` means that this node has begun to lead. It now stops accepting events, lets the
+                // pending ones reach the log, hands over to `to`, and reopens the stream as a standby.
                 let limit_for_pending_events = self.node.lease() * 4;
                 self.begin_end(Some(to), limit_for_pending_events, Next::Open);
                 None

@@ -1,4 +1,13 @@
 //! How a standby gets its records: from the log, from those that it has overheard, or from the leader.
+//!
+//! The *log* is a stream in JetStream, whose numbered *records* the leader writes. The leader *announces* its
+//! last record in heartbeats. A standby that has caught up also *overhears* the records as the leader sends
+//! them, and caches them in `recent`. An *epoch* is a run of records from one leader. A leader starts a new
+//! one when it is elected, resends records, or changes the voters.
+//!
+//! `self.copy` writes to the local stream. Its *checkpoint* says how far it is: `log` is the number of its
+//! last record, and `next` the sequence after its last event. A replica is *detached* if the log doesn't
+//! continue its records. It must then *join*, which is to catch up directly from the leader.
 
 use futures_util::{Stream, StreamExt, stream};
 use tokio::time::Instant;
@@ -28,11 +37,13 @@ impl<'a> Standby<'a> {
             self.check_log().await?;
         }
         if self.is_detached {
+            // `joins` is false while the catch-up must wait, as after a failed attempt.
             return if self.joins { self.join().await } else { Ok(None) };
         }
         if let Some(next) = self.read_records().await? {
             return Ok(Some(next));
         }
+        // One round reads only a limited number of records. The caller calls again for the rest.
         if self.is_behind() {
             return Ok(None);
         }
@@ -40,7 +51,7 @@ impl<'a> Standby<'a> {
         if self.has_other_last_record() || self.log_lacks_acknowledged_events() {
             return Err(Error::Log);
         }
-        // The replica has caught up, so it can take new records directly from the leader.
+        // The replica has caught up, so it can overhear new records. That is done only with `quorum`.
         if self.recent.is_none() && self.copy.is_quorum {
             self.recent = Some(Recent::listen(self.log, self.copy.stream.memory()).await?);
         }
@@ -71,6 +82,7 @@ impl<'a> Standby<'a> {
     /// the replica must catch up from the leader.
     async fn check_log(&mut self) -> Result<(), Error> {
         let end = self.find_log_end().await?;
+        // Treat the log's last record as announced. Only a heartbeat supplies the checksum.
         self.announced = Mark { number: end.last, checksum: None };
         self.must_check_log = false;
         // A detached replica already waits to catch up from the leader, so it needs no second error.
@@ -87,6 +99,7 @@ impl<'a> Standby<'a> {
     /// Asks JetStream where the log ends. If JetStream doesn't know, but the leader's heartbeats arrive, the
     /// log is taken to end with this replica's last record.
     async fn find_log_end(&mut self) -> Result<LogEnd, Error> {
+        // The flag applies only to the first check after a catch-up, so clear it whatever the result.
         let has_just_joined = std::mem::take(&mut self.has_just_joined);
         let hears_leader = self.beat.is_some_and(|heard| heard.at.elapsed() <= self.node.lease());
         if let Some(end) = self.log.check(self.copy.checkpoint).await? {
@@ -132,11 +145,13 @@ impl<'a> Standby<'a> {
     /// to be truncated first.
     async fn read_records(&mut self) -> Result<Option<Next>, Error> {
         let mut entries = self.next_entries();
-        // Request one more record at a time in the next round. `pause` goes back to 1 after an error.
+        // `read_ahead` is the number of records that are requested concurrently. It restarts at 1 after an
+        // error, because the link may be slow, and grows by one with each round.
         self.read_ahead = (self.read_ahead + 1).min(READ_AHEAD);
         while let Some(entry) = entries.next().await {
             let stored = match entry {
                 Ok(Entry::Record(stored)) => stored,
+                // Retention has removed the record, or NATS has lost it, so only the leader can help.
                 Ok(Entry::Removed) => return Err(Error::Log),
                 // A heartbeat announced this record, but the log doesn't have it. The log may have been
                 // rolled back since, so check it.
@@ -146,6 +161,7 @@ impl<'a> Standby<'a> {
                 }
                 Err(error) => return Err(error),
             };
+            // Apply the record. `Foreign` means that it doesn't continue this replica's records.
             match self.take(&stored)? {
                 Taken::Yes => {}
                 Taken::Foreign => return Err(Error::Log),
@@ -157,9 +173,13 @@ impl<'a> Standby<'a> {
 
     /// Applies the log's next record, or skips it if it is invalid, such as a late record of a former leader.
     /// `Taken::Yes` means that the replica has moved past the record, whether applied or skipped.
+    /// `Taken::Foreign` means that the replica must catch up from the leader instead.
     fn take(&mut self, stored: &Stored) -> Result<Taken, Error> {
         let record = stored.decode()?;
+        // The checkpoint is about to change, so it must be stored again.
         self.is_unsaved = true;
+        // `counts` says whether the record is valid. A record from another epoch isn't, nor are the records
+        // after it until the next epoch begins.
         if !self.copy.checkpoint.counts(&record, &stored.stamp) {
             let is_from_later_epoch =
                 stored.stamp.epoch.is_some_and(|epoch| epoch > self.copy.checkpoint.epoch());
@@ -172,8 +192,11 @@ impl<'a> Standby<'a> {
         }
         let taken = self.copy.take(&record, &stored.stamp)?;
         if taken == Taken::Yes {
-            // If a client may wait for this record, store the checkpoint before the next ack.
+            // If a client may wait for this record, as for a group's acks, store the checkpoint before the
+            // next ack to the leader. An election compares checkpoints, so they must cover what was
+            // confirmed.
             self.must_store |= self.copy.is_quorum && record.is_awaited();
+            // A record may name a new leader or a handover, which changes this node's part in elections.
             self.takeover.note(&record, self.copy.checkpoint, self.node.own_name());
         }
         Ok(taken)
@@ -183,6 +206,7 @@ impl<'a> Standby<'a> {
     /// before the catch-up can continue.
     async fn join(&mut self) -> Result<Option<Next>, Error> {
         self.is_unsaved = true;
+        // The steps fetch the leader's snapshot, then the events up to it, and finally apply the snapshot.
         match self.copy.join(&self.node.rpc, self.node.own_name()).await {
             Ok(Step::More) => {
                 // The first such step has accepted the leader's term, and with it the current voters.
@@ -190,15 +214,20 @@ impl<'a> Standby<'a> {
                 self.problem = None;
             }
             Ok(Step::Joined) => {
+                // The replica follows the log again. It must look up the log's end, and store its checkpoint
+                // before the next ack.
                 self.is_detached = false;
                 self.must_check_log = true;
                 self.problem = None;
                 self.must_store = true;
                 self.has_just_joined = true;
+                // A handover to this node from before the snapshot is outdated, so forget it.
                 self.takeover.note_snapshot();
             }
             Ok(Step::After(next)) => return Ok(Some(next)),
             Ok(Step::Diverged(term, divergence)) => {
+                // This replica and the leader have acknowledged different events. Record that in the
+                // checkpoint, and don't try again while this term lasts.
                 self.must_store |= self.copy.checkpoint.remember(Some(&divergence));
                 self.diverged = Some(Diverged { term, from: divergence.from });
                 self.joins = false;

@@ -1,4 +1,12 @@
 //! Reads and edits the list of pipelines. Each call goes through the list's leader, so it is linearizable.
+//!
+//! The list is a replicated stream of *edits*, whose Raft group has the key `Key::REGISTRY`. Each node
+//! applies the edits in its replica to a *copy* in memory, a `Folded`. A *call* is a request to the list's
+//! leader, and `Call::ReadIndex` only asks for the sequence after the last committed edit.
+//!
+//! A *listing* is a pipeline's id and definition. A *slot* is the list's entry for one name. A *tombstone*
+//! has the name and id of a deleted pipeline. A *founding* says how a Raft group begins, such as with which
+//! voters.
 
 use std::io;
 use std::sync::Arc;
@@ -47,6 +55,7 @@ impl Node {
     /// Waits until this node's replica of the list has all edits below `end`, or closes. If the replica isn't
     /// open, this waits only for a moment.
     async fn wait_for_list_edits(&self, end: Sequence) {
+        // The wait fails if the replica closes. That is ignored, because the caller checks again anyway.
         match self.watch_list_end() {
             Ok(mut replica_end) => drop(replica_end.wait_for(|next| *next >= end).await),
             Err(_) => tokio::time::sleep(OPEN_POLL_INTERVAL).await,
@@ -63,13 +72,15 @@ impl Node {
     /// the copy then includes all edits below `end`.
     async fn update_list_copy(&self, end: Sequence) -> io::Result<bool> {
         let registry = Arc::clone(&self.registry);
+        // `fold` applies the edits. It may wait for the disk, so it runs as a blocking job.
         self.endpoint.world.unblock(move || registry.fold(end)).await
     }
 
     /// Publishes an edit, and reads the list once it includes that edit.
     async fn edit<T>(&self, edit: &Edit, read: impl Fn(&Folded) -> T) -> io::Result<T> {
         let edit = bytes::Bytes::from(serde_json::to_vec(edit)?);
-        // The leader would refuse it too, but only after the threads of both nodes have copied it.
+        // Refuse an edit that is too large here. The leader would refuse it too, but only after the threads
+        // of both nodes have copied it.
         if edit.len() > MAX_EDIT_BYTES {
             return Err(io::Error::other(format!(
                 "its definition is stored as {} bytes, but the limit is {MAX_EDIT_BYTES}; make its examples \
@@ -85,8 +96,8 @@ impl Node {
         self.call_and_read(|| Call::ReadIndex, |_| ()).await
     }
 
-    /// Returns the cluster's id according to this node's list. The list has it in the founding of each
-    /// pipeline, so the result is `None` before the first one. This needs no leader.
+    /// Returns the cluster's id according to this node's list. The list has the id only in the foundings of
+    /// its pipelines, so the result is `None` before the first founding. This needs no leader.
     pub(crate) async fn listed_cluster(&self) -> io::Result<Option<u64>> {
         // With no edits required, the update's result only says whether the replica is open.
         let required_edits = 0;
@@ -95,6 +106,7 @@ impl Node {
         if !is_open {
             return Err(io::Error::other("this server's replica of the list isn't open yet"));
         }
+        // A founding's `history` is the id of its Raft log, and includes the cluster's id.
         Ok(lock(&self.registry.folded).foundings.values().next().map(|it| it.history.cluster))
     }
 
@@ -116,13 +128,16 @@ impl Node {
     }
 
     /// Stores a listing, unless the name's entry has changed since `slot` was read. Returns whether the name
-    /// has this listing afterwards. The call to the leader may be retried, and so publish the edit twice,
-    /// which is why the result is read from the list.
+    /// has this listing afterwards.
+    ///
+    /// The result is read from the list, because a retried call may publish the edit twice. The second edit
+    /// is then ignored, although the listing is stored.
     pub(crate) async fn put_listing(&self, name: &str, listing: &Listing, slot: &Slot) -> io::Result<bool> {
         let edit = Edit::Put { name: name.to_owned(), listing: listing.clone(), revision: slot.revision };
         self.edit(&edit, |folded| folded.list.slots.get(name).and_then(Slot::listing) == Some(listing)).await
     }
 
+    /// Records that the pipeline with this name and id is deleted.
     pub(crate) async fn put_tombstone(&self, name: &str, id: u64) -> io::Result<()> {
         self.edit(&Edit::Delete { name: name.to_owned(), id }, |_| ()).await
     }
@@ -137,6 +152,7 @@ impl Node {
     /// Asks the list's leader to remove the voter with this name. Returns false if the cluster has no such
     /// voter.
     pub(crate) async fn remove_voter(&self, name: &str) -> io::Result<bool> {
+        // Catch up with the leader first, so that the check below doesn't use outdated voters.
         self.refresh_list().await?;
         if !self.replica(&Key::REGISTRY)?.members().voting().any(|(_, voter)| voter.name == name) {
             return Ok(false);

@@ -37,6 +37,7 @@ impl StreamCore {
         self.max_storable_bytes().saturating_sub(MAX_FIRING_GROWTH_BYTES)
     }
 
+    /// Makes publishers reject all events with this reason. `None` lets them accept events again.
     pub(crate) fn refuse_events(&self, reason: Option<String>) {
         let mut refusal = lock(&self.refusal);
         // Relaxed: the flag only says whether to take the lock.

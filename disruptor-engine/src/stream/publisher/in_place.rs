@@ -28,11 +28,12 @@ impl StreamCore {
         match self.fill_in_place(queue, batch, first, messages, max_bytes) {
             Ok(reservation) => appender.reservation = reservation,
             Err(error) => {
+                // Remove the events that were encoded before the error. Earlier events stay in the batch.
                 batch.truncate(first);
                 return Err(error);
             }
         }
-        // The journal's thread sets the events' time.
+        // The events have a placeholder for their time. Whoever takes the batch from the queue sets it.
         appender.leave_unstamped(events);
         let no_linger = Duration::ZERO;
         Ok(appender.finish(events, no_linger))
@@ -50,9 +51,10 @@ impl StreamCore {
         max_bytes: usize,
     ) -> Result<Option<Reservation>, PublishError> {
         let new = encode_without_time(batch, messages, max_bytes)?;
+        // The queue is locked, so fail instead of waiting for memory.
         let waits = false;
         let reservation = self.reserve(queue, new, waits).map_err(|_| PublishError::Full)?;
-        // Conditional appends must see the keys of these uncommitted events.
+        // Record the events' keys, because conditional appends must see them before they are committed.
         self.in_flight.add(new, queue.epoch, first, &self.signal);
         Ok(reservation)
     }
@@ -68,6 +70,7 @@ fn encode_without_time<'a, 'b>(
     let begin = batch.size();
     let earlier_events = batch.ends().len();
     messages.try_for_each(|message| {
+        // Only messages without an id and without a time of their own take this path.
         debug_assert!(message.id.is_none() && message.time.is_none());
         let placeholder_time = 0;
         batch.push_with(|stored| append(&message, placeholder_time, max_bytes, stored))

@@ -8,8 +8,11 @@
 //! event counts against the capacity until it is *released*, which is after its sync. A slow disk therefore
 //! slows the publishers down, instead of filling the memory.
 //!
-//! Waiting events are taken once they are *urgent*. They usually are at once, unless a publisher lets them
-//! linger, or a [cork](Cork) holds them back, so that more events share their sync.
+//! Waiting events are taken once they are *urgent*, which they usually are at once. Two things can delay
+//! that, so that more events share a sync. A publisher can let its events *linger* until a deadline, and a
+//! [cork](Cork) is a guard that holds events back until it is dropped.
+//!
+//! A *slot* is the room for one event. A queue has `ring` slots, and each stands for `SLOT_BYTES` of memory.
 //!
 //! A queue never opens again once it is closed. A publisher that finds it closed joins the stream's next
 //! queue.
@@ -98,7 +101,8 @@ struct Inner {
 }
 
 impl Inner {
-    /// Remembers a task that has found nothing to take, so that it is woken later. Returns the task's result.
+    /// Remembers a task that has found nothing to take, so that it is woken later. Returns what `try_take`
+    /// tells that task.
     fn register_taker(&mut self, taker: &Waker) -> Taken {
         self.taker = Some(taker.clone());
         if self.is_open { Taken::Nothing } else { Taken::End }
@@ -128,8 +132,8 @@ impl Waiting {
         self.batches.iter().map(|batch| batch.size() + size_of_val(batch.ends())).sum()
     }
 
-    /// Adds an empty batch with room for the size of `taken`'s last batch, so that it needn't grow under the
-    /// lock. Does nothing if that last batch is full.
+    /// Adds an empty batch as large as the last batch in `taken`, so that the new batch needn't grow while
+    /// publishers hold the lock. Does nothing if that last batch is full.
     fn preallocate_like(&mut self, taken: &Self) {
         if let Some(last) = taken.batches.last()
             && last.size() < FULL_BATCH_BYTES
@@ -142,6 +146,7 @@ impl Waiting {
 
     /// Sets the time of the events that were published without one.
     pub(super) fn stamp(&mut self) {
+        // The clock is read at most once, so all these events get the same time.
         let mut now = None;
         for events in self.unstamped.drain(..) {
             let now = *now.get_or_insert_with(|| nanos(SystemTime::now()));
@@ -217,6 +222,7 @@ impl Queue {
         }
         let free_slots = self.capacity - (inner.next - inner.released);
         if free_slots < events as Sequence && !self.fits_by_size(&inner, events) {
+            // Only a sync makes room, so start it now, even if a linger or a cork was delaying it.
             self.wake(inner);
             return Err(Refusal::Full);
         }
@@ -227,8 +233,8 @@ impl Queue {
         (self.capacity as usize).saturating_mul(SLOT_BYTES)
     }
 
-    /// Whether `events` more events fit into the queue's free bytes, at `SLOT_BYTES` each. This is false
-    /// unless events linger, because only lingering events may exceed the slots.
+    /// Whether `events` more events fit by their size, although there are too few free slots. Only lingering
+    /// events may exceed the slots like this. Each new event is assumed to need `SLOT_BYTES`.
     fn fits_by_size(&self, inner: &Inner, events: usize) -> bool {
         let free_bytes = self.capacity_bytes().saturating_sub(inner.taken_bytes + inner.waiting.bytes());
         inner.is_lingering && events <= free_bytes / SLOT_BYTES
@@ -261,7 +267,9 @@ impl Queue {
         self.wake(inner);
     }
 
-    /// Closes the queue if its next sequence is still `next`. Returns whether the queue was closed.
+    /// Closes the queue if its next sequence is still `next`, so that no event has arrived since the stream
+    /// decided to go idle. Returns whether the queue was closed. Unlike `close`, this wakes nobody, because
+    /// the journal's thread itself calls it.
     pub(super) fn close_at(&self, next: Sequence) -> bool {
         let mut inner = lock(&self.inner);
         if inner.next != next {
@@ -281,7 +289,8 @@ impl Queue {
         drop(lost);
     }
 
-    /// Makes the journal's thread take the waiting events, or notice that the queue is closed.
+    /// Makes the waiting events urgent, and wakes the journal's thread, so that it takes them or notices that
+    /// the queue is closed. Does nothing if the queue is open and empty.
     #[inline]
     fn wake(&self, inner: MutexGuard<'_, Inner>) {
         let has_events = inner.waiting.since.is_some();
@@ -334,6 +343,7 @@ impl Queue {
     #[inline]
     fn poll_briefly(&self, wait: WaitStrategy, polls: &mut u32) -> bool {
         loop {
+            // `wait.idle` does the waiting between two polls, such as a spin or a yield, or asks to park.
             let should_park = !self.is_urgent() && matches!(wait.idle(*polls), Idle::Park(_));
             // On overflow, go on from a high count, so that the wait strategy doesn't start over.
             *polls = polls.checked_add(1).unwrap_or(1 << 31);
@@ -364,6 +374,7 @@ impl Queue {
         // Relaxed: as in `wake`.
         self.is_urgent.store(!inner.is_open, Ordering::Relaxed);
         inner.lingers_until = None;
+        // The taken events keep using the queue's memory until they are released.
         inner.taken_bytes = inner.waiting.bytes();
         std::mem::swap(&mut inner.waiting, empty);
     }
@@ -382,7 +393,8 @@ impl Queue {
         inner.is_parked = false;
     }
 
-    /// Like [`take`](Self::take), for a task. If there is nothing to take, the task is woken once there is.
+    /// Like [`take`](Self::take), for the task of a write-ahead log, which must not block. If there is
+    /// nothing to take, the task is woken once there is.
     pub(super) fn try_take(&self, empty: &mut Waiting, taker: &Waker) -> Taken {
         let mut inner = lock(&self.inner);
         let has_events = inner.waiting.since.is_some();
@@ -393,10 +405,11 @@ impl Queue {
         // Relaxed: as in `wake`.
         let was_urgent = self.is_urgent.swap(!inner.is_open, Ordering::Relaxed);
         if !was_urgent {
-            // A linger or a cork still holds the events back.
+            // A cork still holds the events back. Events never linger in a stream with a write-ahead log.
             return inner.register_taker(taker);
         }
         std::mem::swap(&mut inner.waiting, empty);
+        // After the swap, `empty` has the taken events.
         let taken = empty;
         inner.waiting.preallocate_like(taken);
         Taken::Events
@@ -415,6 +428,7 @@ impl Queue {
         let mut inner = lock(&self.inner);
         assert!(next <= inner.next, "only published events can be on the disk");
         inner.released = next;
+        // The journal's thread releases all that it has taken at once, so no taken bytes remain.
         inner.taken_bytes = 0;
     }
 }

@@ -1,4 +1,9 @@
 //! Finds out whose token or ticket a request has.
+//!
+//! A *ticket* is a short-lived, signed credential, with which a browser reads one pipeline or uses one
+//! service. The holder of a token creates it, and that token is its *issuer*. A *user's ticket* also names an
+//! end user. A `Grant` is what a credential may do. `policy.grants` has one for each configured token, so it
+//! is empty on a server without tokens.
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -29,6 +34,7 @@ pub(in crate::http) fn ticket_purpose(pipeline: &str, connects: bool) -> String 
 pub(in crate::http) fn move_ticket_to_header<B>(request: &mut Request<B>) {
     let Some(query) = request.uri().query().filter(|query| query.contains("ticket=")) else { return };
     let (tickets, others): (Vec<_>, Vec<_>) = query.split('&').partition(|pair| pair.starts_with("ticket="));
+    // If there are several tickets, the last one counts. There may be none, as in `?myticket=1`.
     let Some(ticket) = tickets.last().and_then(|pair| pair.strip_prefix("ticket=")) else { return };
     let header = HeaderValue::try_from(format!("{SCHEME} {ticket}"));
     let uri = format!("{}?{}", request.uri().path(), others.join("&")).parse();
@@ -39,8 +45,8 @@ pub(in crate::http) fn move_ticket_to_header<B>(request: &mut Request<B>) {
     }
 }
 
-/// Whether the `Authorization` header has a bearer token. A browser behind a proxy with a login may send the
-/// proxy's credentials there instead.
+/// Whether the `Authorization` header has a bearer token. The header may hold something else: a browser
+/// behind a proxy with a login may send the proxy's credentials there.
 fn has_token(headers: &HeaderMap) -> bool {
     let bearer = b"bearer ";
     let scheme = headers.get(AUTHORIZATION).and_then(|sent| sent.as_bytes().get(..bearer.len()));
@@ -130,7 +136,8 @@ fn identify_user(policy: &Policy, ticket: &str, service: Option<&str>) -> Result
     verify(policy, ticket, &policy.grants, service, help)
 }
 
-/// Checks that one of `issuers` has signed a ticket for this purpose. `help` says how to get a new ticket.
+/// Checks that a ticket was issued by one of `issuers` for this purpose, and hasn't expired. Returns what its
+/// holder may do. `help` says how to get a new ticket.
 fn verify(
     policy: &Policy,
     ticket: &str,

@@ -1,5 +1,8 @@
 //! The requests in flight on one connection. They enter the log in order, share its syncs, and are answered in
 //! order.
+//!
+//! A request is *in the log*, or *logged*, once its events have their sequences in the pipeline's stream.
+//! They needn't be synced yet.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,7 +20,8 @@ const MAX_BYTES: usize = 64 << 10;
 /// The memory of a request without its bytes: its future, its headers, and its response.
 const REQUEST_BYTES: usize = 8 << 10;
 
-/// Whether the newest request has its place in the log.
+/// Whether the newest request has its place in the log. That request's future sets the flag through a
+/// callback, while it is polled.
 #[derive(Default)]
 pub(super) struct Logged {
     flag: AtomicBool,
@@ -70,7 +74,8 @@ impl<'a> Queue<'a> {
         self.requests.is_empty()
     }
 
-    /// Returns whether another request may start. Polls the newest request while it isn't in the log.
+    /// Returns whether another request may start. If the newest request isn't in the log yet, this polls it
+    /// first, which is what moves it there.
     pub(super) fn poll_turn(&mut self, context: &mut Context<'_>) -> bool {
         // A request must not overtake the one before it.
         if !self.poll_newest(context) {
@@ -101,7 +106,8 @@ impl<'a> Queue<'a> {
         self.memory.is_some()
     }
 
-    /// Whether the client has ever had several requests in flight.
+    /// Whether the client has ever had several requests in flight. The memory is reserved only for that case,
+    /// and then stays reserved.
     pub(super) fn has_overlapped(&self) -> bool {
         self.memory.is_some()
     }

@@ -7,6 +7,10 @@
 //! responses. Responses are therefore accepted only once the program is waiting for input again. It must not
 //! have written more lines than it received. If [`Reader`] can't detect that the program is waiting, an extra
 //! line is still noticed, but possibly after the responses were used.
+//!
+//! A `Reader` is the program's thread that reads its standard input, as seen through `/proc`. While that
+//! thread is blocked in a read, the program has written all its output. A program with an event loop never
+//! blocks there, so it has no `Reader`. A *banner* is what a program writes before it first reads its input.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
@@ -68,7 +72,7 @@ pub(super) struct Program {
     input: Option<ChildStdin>,
     output: ChildStdout,
     errors: ChildStderr,
-    /// The program's responses that haven't been consumed.
+    /// The program's standard output that hasn't been consumed. `read` appends to it.
     answers: Vec<u8>,
     /// The last bytes of the program's stderr.
     stderr_tail: Vec<u8>,
@@ -151,10 +155,12 @@ impl Program {
     }
 
     /// Waits up to `limit` for the program to start reading its input. Whatever it writes before that is its
-    /// banner, and is discarded. `is_final` means that the program should have started within `limit`.
+    /// banner, and is discarded. `is_final` means that `limit` is all the time that the program gets to
+    /// start, so later output is never excused as a late banner.
     pub(super) fn skip_banner(&mut self, limit: Duration, is_final: bool) -> Result<(), Trouble> {
         let deadline = Instant::now() + limit;
         loop {
+            // `settle` also returns as soon as there is output, so repeat it until it returns without any.
             self.settle(deadline)?;
             if self.answers.is_empty() {
                 break;
@@ -211,7 +217,8 @@ impl Program {
         self.input.as_ref().and_then(|input| ioctl_fionread(input).ok()).unwrap_or(0)
     }
 
-    /// Waits until the program blocks on its input, writes output or exits, but not beyond the deadline.
+    /// Waits until the program blocks on its input, writes output or exits, but not beyond the deadline. Any
+    /// output is appended to `self.answers`. This also updates `self.reader`.
     fn settle(&mut self, deadline: Instant) -> Result<(), Trouble> {
         for round in 0_u32.. {
             // Check this before the read. Otherwise the program could write and go idle between the two, and
@@ -226,6 +233,7 @@ impl Program {
                 thread::yield_now();
                 continue;
             }
+            // No reading thread is known, or the known one hasn't blocked soon. Search all threads.
             let is_blocked = self.update_reader();
             if is_blocked && self.unread() == 0 {
                 // The program may have written something just before it blocked.
@@ -258,13 +266,15 @@ impl Program {
 
     /// Waits a few milliseconds for output. Returns false, without waiting, if the deadline has passed.
     fn back_off(&self, round: u32, deadline: Instant) -> Result<bool, Trouble> {
-        // No pipe signals that the program has blocked, so the caller must poll. The delay grows from 1 ms to
-        // 20 ms. It starts over every `YIELDING_ROUNDS`, so it is short right after the yielding.
+        // No pipe signals that the program has blocked, so the caller must poll. The delay grows with `round`
+        // from 1 ms to 20 ms. The caller may have spent its first `YIELDING_ROUNDS` rounds yielding, and the
+        // `%` makes the delay start at 1 ms after those too.
         let millis = u64::from(round % YIELDING_ROUNDS).clamp(1, 20);
         let delay = Duration::from_millis(millis);
         let has_input = false;
         let has_waited = self.wait(has_input, deadline.min(Instant::now() + delay))?;
-        // `wait` also returns false if only the short delay had passed.
+        // `wait` returns false if its own deadline had passed before it began. That may have been only the
+        // short delay, so check the real deadline too.
         Ok(has_waited || Instant::now() < deadline)
     }
 
@@ -289,8 +299,12 @@ impl Program {
         let had_earlier_batch = self.written_bytes > 0;
         // If no `Reader` shows when the program is done, an earlier batch's stray line may arrive only now.
         let may_be_from_earlier_batch = had_earlier_batch && self.reader.is_none();
+        // Mark where this batch begins. If the program fails, this shows whether it had read any of the
+        // batch.
         self.earlier_bytes = self.written_bytes;
         let sent_bytes = self.exchange(lines, count, timeout)?;
+        // Note now how much of the batch the program has read. If it has given all responses without reading
+        // all lines, one of the responses may be a stray line.
         let intake = self.intake(lines, sent_bytes);
         let Some(answers) = self.split_answers(count) else {
             return Err(self.surplus(may_be_from_earlier_batch));
@@ -323,7 +337,8 @@ impl Program {
         if has_surplus { None } else { Some(answers) }
     }
 
-    /// Lets the program finish after a batch's responses. Returns true if that reveals a stray line.
+    /// Lets the program finish after a batch's responses. Returns true if that reveals a stray line: the
+    /// program writes more, or leaves a part of the batch unread.
     fn watch_for_stray_line(
         &mut self,
         answers: &[Vec<u8>],
@@ -340,6 +355,7 @@ impl Program {
     /// Whether a part of the batch was unread at its last response, and is unread even now.
     fn is_still_unread(&self, intake: Intake) -> bool {
         match intake {
+            // Nothing is written after the last response, so the unsent part stays unread.
             Intake::Unsent => true,
             Intake::Unread => self.unread() > 0,
             Intake::Read => false,
@@ -349,13 +365,14 @@ impl Program {
     /// Whether the program has started to read the last of `lines`, which have all been written. The input
     /// then counts as read, because a streaming JSON parser may respond without reading the final newline.
     fn has_begun_last_line(&self, lines: &[u8]) -> bool {
+        // `lines` ends with a newline, so search for the newline before that one.
         let last_line_start = memchr::memrchr(b'\n', &lines[..lines.len() - 1]).map_or(0, |end| end + 1);
         let last_line_bytes = lines.len() - last_line_start;
         self.unread() < last_line_bytes as u64
     }
 
-    /// Writes and reads in turns, until at least `count` lines have arrived. Each new line restarts the
-    /// `timeout`. Returns how many bytes of `lines` were written.
+    /// Writes and reads in turns, until at least `count` lines have arrived in `self.answers`. Each new line
+    /// restarts the `timeout`. Returns how many bytes of `lines` were written.
     fn exchange(&mut self, lines: &[u8], count: usize, timeout: Duration) -> Result<usize, Trouble> {
         let mut sent_bytes = 0;
         let mut answered_lines = 0;
@@ -385,6 +402,8 @@ impl Program {
         Ok(sent_bytes)
     }
 
+    /// Returns the trouble for a program that hasn't responded in time. The current events are blamed only if
+    /// the program has read any of them.
     fn timed_out(&self, timeout: Duration) -> Trouble {
         let reason = format!("it hasn't responded for {}", humantime::format_duration(timeout));
         if self.has_read_any() {
@@ -414,7 +433,8 @@ impl Program {
         // only in the two cases below.
         let is_first_text = !self.answers_text && answers.iter().any(|answer| is_text(answer));
         if is_first_text {
-            // The program's first response that isn't JSON may be a log line.
+            // The program's first response that isn't JSON may be a log line, with the real response still to
+            // come. If nothing follows, the program responds with text, so later text needs no wait.
             self.answers_text = true;
             return self.settle_within(SUSPICION_TIME.min(timeout));
         }
@@ -443,17 +463,18 @@ impl Program {
             }
             Err(error) if [ErrorKind::WouldBlock, ErrorKind::Interrupted].contains(&error.kind()) => Ok(0),
             // The program has closed its input, but its responses may still be in the output pipe. Don't fail
-            // here: `read` reports the error if the output ends too early.
+            // here: `exchange` fails if the output ends too early.
             Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(0),
             Err(error) => Err(self.failed(&error.to_string())),
         }
     }
 
-    /// Reads what the program has written.
+    /// Reads once from each of the program's pipes, without blocking. Appends its stdout to `self.answers`,
+    /// and keeps the end of its stderr for error messages. The result describes only stdout.
     fn read(&mut self) -> Result<Arrival, Trouble> {
         let mut part = [0; 64 << 10];
         if let Ok(read @ 1..) = self.errors.read(&mut part) {
-            // Also copy the output to the server's log. If that fails, there is nowhere to report the error.
+            // Also copy stderr to the server's log. If that fails, there is nowhere to report the error.
             let _ = io::stderr().write_all(&part[..read]);
             self.stderr_tail.extend_from_slice(&part[..read]);
             self.stderr_tail.drain(..self.stderr_tail.len().saturating_sub(MAX_STDERR_BYTES));
@@ -471,8 +492,9 @@ impl Program {
         }
     }
 
-    /// Waits until the program writes or, with `has_input`, until its input has room, but not beyond the
-    /// deadline. Returns false if the deadline had passed before the call.
+    /// Waits until the program writes, but not beyond the deadline. `has_input` means that the caller has
+    /// more to send, so room in the program's input ends the wait too. Returns false only if the deadline had
+    /// passed before the call.
     fn wait(&self, has_input: bool, deadline: Instant) -> Result<bool, Trouble> {
         let left = deadline.saturating_duration_since(Instant::now());
         if left.is_zero() {

@@ -67,7 +67,8 @@ impl Pool {
         Self(Arc::new(Shared { endpoint, state, has_request: Condvar::new(), has_result: Condvar::new() }))
     }
 
-    /// Starts a request. Returns false if the memory budget has no room for another thread.
+    /// Queues a request for a free thread, and starts a thread if none is free. Returns false, without
+    /// queueing the request, if that thread's memory can't be reserved.
     pub(super) fn start(&self, request: &Arc<Request>) -> io::Result<bool> {
         let state = &mut *lock(&self.0.state);
         let needs_thread = state.busy == state.threads;
@@ -116,7 +117,8 @@ impl Drop for Pool {
     fn drop(&mut self) {
         let mut state = lock(&self.0.state);
         state.requests.clear();
-        // The threads take a missing stopper as the sign to end.
+        // The threads take a missing stopper as the sign to end. The stopper may be the last reference to the
+        // stream, so it is dropped after the unlock.
         let stopper = state.stopper.take();
         drop(state);
         drop(stopper);
@@ -157,15 +159,18 @@ fn reserved_bytes(threads: usize) -> usize {
 }
 
 impl Shared {
+    /// Runs one of the pool's threads: sends queued requests over its own connection, and stores their
+    /// results.
     fn work(&self) {
         let mut client = self.endpoint.client();
         while let Some(request) = self.next_request() {
             let send = AssertUnwindSafe(|| self.endpoint.send(&mut client, &request.headers, &request.body));
-            // Without a result, the stage would wait for this event forever.
+            // Turn a panic into a failure. Without a result, the stage would wait for this event forever.
             let result = catch_unwind(send)
                 .unwrap_or_else(|_| Err(Failure::Attempt("the HTTP client panicked".to_owned()).into()));
             let mut state = lock(&self.state);
-            // The stopper wakes the supervisor. If a result is already waiting, that one has woken it.
+            // The stage's supervisor must be woken to collect the results, which `Stopper::wake` does without
+            // stopping it. Only the first of the waiting results needs to wake it.
             let waker = if state.results.is_empty() { state.stopper.clone() } else { None };
             state.results.push((request.sequence, result));
             state.busy -= 1;
@@ -177,7 +182,8 @@ impl Shared {
         }
     }
 
-    /// Waits for a request. Returns `None` if the thread must end, and then no longer counts the thread.
+    /// Waits for a request. Returns `None` if the calling thread must end, because it was unused for too long
+    /// or the pool must shrink. The thread is then no longer counted, and its memory is released.
     fn next_request(&self) -> Option<Arc<Request>> {
         let mut state = self.wait_while_idle();
         let request = state.requests.pop_front();
