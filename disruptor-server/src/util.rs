@@ -13,7 +13,8 @@ pub(crate) fn log(line: std::fmt::Arguments<'_>) {
         writeln!(std::io::stderr().lock(), "{} {line}", humantime::format_rfc3339_millis(SystemTime::now()));
 }
 
-/// Calls a function that blocks. On a tokio worker, that worker's other requests continue meanwhile.
+/// Calls a function that blocks, on the current thread. If that is a worker of a multi-threaded tokio
+/// runtime, the worker's other tasks move to another thread, so that they continue meanwhile.
 pub(crate) fn run_blocking<T>(call: impl FnOnce() -> T) -> T {
     let is_multi_threaded =
         Handle::try_current().is_ok_and(|it| it.runtime_flavor() == RuntimeFlavor::MultiThread);

@@ -1,4 +1,9 @@
 //! The leader's queue of consumer progress, saved states and dead letters.
+//!
+//! "The log" is the replicated log, in Raft or on NATS, through which the standbys get these updates and the
+//! events. A `Source` reads the leader's own stream, and reports what has changed there since it was last
+//! asked. A consumer's progress is its position, with its *outcomes*: the events that it has rejected or
+//! dead-lettered, and its counts.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -36,11 +41,13 @@ impl Backlog {
         self.add_removals(source);
         // The states are read before the positions, so that no state in the log is ahead of its position.
         let states = source.new_states()?;
-        // The positions get no limit, because a consumer's counts are valid only for its exact position.
-        // `take` holds back a position that is ahead of the log's events.
+        // The arguments set no limit on the positions or their size. A position can't be cut back to the
+        // events that are in the log, because a consumer's counts are valid only for its exact position.
+        // Instead, `take` holds a position back until the log has its events.
         let progress = source.progress(Sequence::MAX, usize::MAX);
-        // The dead letters are read after the positions, so that no position passes an event whose dead
-        // letter isn't in the log yet. A later leader won't handle that event again.
+        // The dead letters are read after the positions, and queued before them, so that no position in the
+        // log passes an event whose dead letter isn't there yet. A later leader won't handle that event
+        // again, so its dead letter would be lost.
         self.begin_letters(source, size)?;
         self.add_consumers(progress, states, size, keep);
         Ok(())
@@ -85,11 +92,13 @@ impl Backlog {
         self.after_letters.as_mut().unwrap_or(&mut self.updates)
     }
 
-    /// Queues a page of dead letters, and returns whether more dead letters remain.
+    /// Queues the next page of dead letters, and returns whether more dead letters remain. The page goes
+    /// straight into `updates`, ahead of everything that waits in `after_letters`.
     fn add_letters(&mut self, source: &Source, size: usize) -> Result<bool, Error> {
         let page = Letters::read(source, self.dead_letters)?;
         for bytes in page.stored {
-            // A dead letter is sent in chunks like a state, with its number in `next`.
+            // A dead letter is wrapped in a `SavedState` only to be split into chunks in the same way. It has
+            // no consumer, and `next` holds the dead letter's number.
             let letter = SavedState { consumer: String::new(), next: self.dead_letters, bytes };
             self.updates.extend(StatePart::whole(letter).split(size).map(Update::DeadLetter));
             self.dead_letters += 1;
@@ -98,7 +107,8 @@ impl Backlog {
     }
 
     /// Queues the positions, and then the states. A state may take a quarter of the `keep` bytes that the log
-    /// retains. A larger one is only noted in `too_large`, unless clients wait for it.
+    /// retains. A larger state isn't sent, and is noted in `too_large`. The exception is a state whose save
+    /// is acknowledged only once it is replicated, such as a group's: it is sent whatever its size.
     fn add_consumers(&mut self, progress: Vec<Progress>, states: Vec<SavedState>, size: usize, keep: u64) {
         let max_state_bytes = keep / 4;
         self.note_too_large(&states, max_state_bytes);
@@ -119,20 +129,21 @@ impl Backlog {
     /// Queues the positions, but leaves the holds out while a state is too large. A hold is a position that
     /// only keeps retention from removing events.
     fn add_positions(&mut self, mut progress: Vec<Progress>, size: usize) {
-        // A service advances its hold after a snapshot. Standbys that lack the snapshot still need the events
-        // before it.
+        // A service advances its hold after each snapshot. If the snapshot is too large to send, standbys
+        // still need the events before it, so their hold must not advance.
         if !self.too_large.is_empty() {
             progress.retain(|it| !it.consumer.starts_with(HOLD_PREFIX));
         }
-        // `split` limits only the outcomes, and only roughly. Half of `size` leaves room for the rest.
+        // Split a consumer's progress if it has many outcomes. `split` limits only the bytes of the outcomes,
+        // and only roughly, so half of `size` is left for the rest of the update.
         let parts = progress.into_iter().flat_map(|it| it.split(size / 2));
         self.add_progress(parts.collect(), size);
     }
 
     /// Queues the states that may be sent, in chunks of at most `size` bytes.
     fn add_states(&mut self, states: Vec<SavedState>, size: usize, max_state_bytes: u64) {
-        // A state that clients wait for may exceed `max_state_bytes`. Its chunks must not, because the log
-        // rejects a record that is larger than its retention.
+        // `may_send` lets some states exceed `max_state_bytes`, such as a group's. Each of their chunks must
+        // still stay within that limit, because the log rejects a record that is larger than its retention.
         let max_chunk_bytes = usize::try_from(max_state_bytes).unwrap_or(size).max(1);
         let chunk_bytes = size.min(max_chunk_bytes);
         for state in states.into_iter().filter(|state| may_send(state, max_state_bytes)) {
@@ -158,6 +169,7 @@ impl Backlog {
         }
     }
 
+    /// Whether nothing is left to send: no update is queued, and no dead letter remains to be read.
     pub(crate) fn is_empty(&self) -> bool {
         self.updates.is_empty() && self.after_letters.is_none()
     }
@@ -171,14 +183,15 @@ impl Backlog {
         self.updates.iter().chain(self.after_letters.iter().flatten()).map(bytes).sum()
     }
 
-    /// Removes the first update, unless it refers to events at or after `sent`. Those events must reach the
-    /// log first.
+    /// Removes and returns the first update. `sent` is the sequence after the last event that was sent to the
+    /// log. Returns `None` if the update refers to an event at or after `sent`, which must reach the log
+    /// first.
     pub(crate) fn take(&mut self, sent: Sequence) -> Option<Update> {
         if self.updates.front()?.needs() <= sent { self.updates.pop_front() } else { None }
     }
 
-    /// Returns a lost update to the front of the backlog. It is split if it exceeds about `size` bytes, which
-    /// happens when NATS has lowered its limit.
+    /// Returns an update that hasn't reached the log to the front of the backlog. It is split if it exceeds
+    /// about `size` bytes, which happens when NATS has lowered its limit on the size of a message.
     pub(crate) fn put_back(&mut self, update: Update, size: usize) {
         let smaller: Vec<_> = match update {
             Update::State(part) => part.split(size).map(Update::State).collect(),
@@ -191,7 +204,7 @@ impl Backlog {
         }
     }
 
-    /// Returns why a state isn't replicated.
+    /// Returns an error for the status if some consumer's state is too large to be replicated.
     pub(crate) fn problem(&self) -> Option<Error> {
         let (consumer, bytes) = self.too_large.first_key_value()?;
         Some(Error::State { consumer: consumer.clone(), bytes: *bytes })
@@ -199,8 +212,8 @@ impl Backlog {
 }
 
 /// Whether a state may go into the log. A large one would push events out of the log before standbys have
-/// read them, and the standbys would have to catch up from the leader. So it is sent only if clients wait for
-/// it.
+/// read them, and the standbys would have to catch up from the leader. So a large state is sent only if it is
+/// awaited: its save is acknowledged only once it is replicated, as for groups and most notes.
 fn may_send(state: &SavedState, max_state_bytes: u64) -> bool {
     state.bytes.len() as u64 <= max_state_bytes || is_awaited(&state.consumer)
 }
@@ -208,6 +221,7 @@ fn may_send(state: &SavedState, max_state_bytes: u64) -> bool {
 /// Packs the positions of one update into updates of at most about `size` bytes.
 fn repack(consumers: Vec<ConsumerProgress>, size: usize) -> Vec<Update> {
     let parts = consumers.into_iter().flat_map(|it| Progress::from(it).split(size / 2));
+    // A temporary backlog does the packing.
     let mut scratch = Backlog::default();
     scratch.add_progress(parts.collect(), size);
     scratch.updates.into()

@@ -5,7 +5,9 @@
 //! record is still intact.
 //!
 //! Each record is followed by the [`Counts`] for its position, and by the sequence of the last outcome below
-//! it (8 bytes) with a checksum of the counter and that sequence (4 bytes). Older versions know neither.
+//! it (8 bytes) with a checksum of the counter and that sequence (4 bytes). Older versions know neither. The
+//! outcomes, such as that an event was rejected, are in another file. Knowing the last one reveals when that
+//! file has lost its end.
 //!
 //! The older record may be followed by a third record, which has the same counter as the newer record. The
 //! third record holds a later position that wasn't synced. It survives a process crash, but may not survive a
@@ -30,6 +32,7 @@ const UNSYNCED_OFFSET_BYTES: u64 = 512;
 #[derive(Debug)]
 pub(super) struct Record {
     pub(super) file: LazyFile,
+    /// The counter of the current record, or 0 if the file has none.
     writes: u64,
     /// What was stored last.
     stored: Option<Stored>,
@@ -84,11 +87,14 @@ impl Record {
         Ok(())
     }
 
+    /// Repeats a `rewrite` that has failed after it renamed the new file into place. Until then, a power
+    /// failure could bring back the old file, and so lose whatever is written to the new one.
     fn rewrite_if_in_doubt(&mut self) -> Result<(), Error> {
         if self.file.is_in_doubt() { self.rewrite() } else { Ok(()) }
     }
 
-    /// Writes a sequence without waiting for the disk.
+    /// Writes a position as the file's third record, without waiting for the disk. The two synced records and
+    /// `self.stored` stay as they are. The next `store` raises the counter, which outdates the third record.
     pub(super) fn write_unsynced(&mut self, sequence: Sequence) -> Result<(), Error> {
         self.rewrite_if_in_doubt()?;
         self.file.write_at(&encode(self.writes, sequence), unsynced_offset(self.writes))
@@ -133,7 +139,8 @@ fn newest_counts(bytes: &[u8], writes: u64, position: Sequence) -> Counts {
     if let Some(counts) = read_counts(bytes, counts_offset(writes)).filter(fits) {
         return counts;
     }
-    // An older version writes no counts, so the other block may have the last ones.
+    // The current record has no valid counts if an older version wrote it. The other block may then still
+    // have the last counts that were stored.
     let in_other_block = counts_offset(writes + 1);
     read_counts(bytes, in_other_block).filter(fits).unwrap_or_default()
 }
@@ -153,11 +160,13 @@ pub(super) fn last_outcome(bytes: &[u8]) -> Option<Sequence> {
     if is_intact && sequence >= 0 { Some(sequence) } else { None }
 }
 
-/// Whether a file lacks a record that was written, which may have been the current one.
+/// Whether one of the two records was written, but is no longer readable. The lost record may have been the
+/// current one, so the file's position may be out of date.
 pub(super) fn lacks_record(bytes: &[u8]) -> bool {
     match (read_record(bytes, 0), read_record(bytes, BLOCK_BYTES)) {
         (Some(_), Some(_)) => false,
-        // From the second write on, both blocks have had a record.
+        // After write 1, the other block may never have been written. From write 2 on, both have had a
+        // record.
         (Some(only), None) | (None, Some(only)) => only.writes > 1,
         // The file is empty until something is written.
         (None, None) => !bytes.is_empty(),
@@ -165,12 +174,14 @@ pub(super) fn lacks_record(bytes: &[u8]) -> bool {
 }
 
 /// Returns the counter of writes and the position in a file's current record, or `(0, None)` if neither block
-/// begins with an intact record.
+/// begins with an intact record. If an unsynced position was written after that record, it is returned in
+/// place of the record's own.
 pub(super) fn current(bytes: &[u8]) -> (u64, Option<Sequence>) {
     let newest = [0, BLOCK_BYTES].into_iter().filter_map(|offset| read_record(bytes, offset)).max();
     let Some(synced) = newest else { return (0, None) };
     let position = match read_record(bytes, unsynced_offset(synced.writes)) {
-        // An unsynced record has the counter of the synced record after which it was written.
+        // An unsynced record has the counter of the synced record after which it was written. With any other
+        // counter, it is left over from earlier.
         Some(unsynced) if unsynced.writes == synced.writes => unsynced.sequence,
         _ => synced.sequence,
     };

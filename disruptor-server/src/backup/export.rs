@@ -1,4 +1,7 @@
 //! Turns a running pipeline into backup records.
+//!
+//! `Bounds` are a record with a range of sequences. The parameter `history` of the functions here is a
+//! `Bounds` with the fields that identify the pipeline and its leader. Each function adds the other fields.
 
 use std::iter;
 use std::ops::Range;
@@ -36,7 +39,8 @@ fn encode_bounds(bounds: &Bounds) -> Vec<u8> {
     bytes
 }
 
-/// Returns the pipelines whose events are caused by this pipeline's events.
+/// Returns the pipelines whose events are caused by this pipeline's events: those to which its stages publish
+/// and, for a service's log, the pipeline of its outputs.
 pub(crate) fn targets(definition: &Definition) -> Vec<String> {
     let mut targets: Vec<_> = stages::targets(definition).into_keys().collect();
     if services::is_log(definition) {
@@ -45,16 +49,19 @@ pub(crate) fn targets(definition: &Definition) -> Vec<String> {
     targets
 }
 
-/// Whether a consumer's data belongs in a backup.
+/// Whether a consumer's data belongs in a backup. That includes notes, because a stream stores the note
+/// `NAME` as the state of a consumer `_note-NAME`.
 fn is_copied(consumer: &str, is_replicated: bool) -> bool {
     match consumer.strip_prefix("_note-") {
         // The positions of inputs have their own records.
         Some(note) if note.starts_with(POSITIONS_NOTE_PREFIX) => false,
-        // A service's log has these notes as lagging copies of the positions in its outputs pipeline. After a
-        // restore, the copies would rewind those positions.
+        // In a service's log, these notes are copies of the positions of the stages that read its outputs,
+        // and may lag. The outputs' pipeline has the positions themselves. After a restore, the copies would
+        // rewind them.
         Some(note) if note.starts_with("outputs-") => false,
         Some(_) => true,
         None => {
+            // Every real consumer is copied, except the one with which the cluster replicates the stream.
             let is_replicator = is_replicated && consumer == disruptor_cluster::replication::REPLICATE;
             !is_replicator
         }
@@ -102,20 +109,22 @@ pub(crate) fn state(hosted: &Hosted, history: Bounds) -> Result<Records, Error> 
     Ok(Box::new(iter::once(Ok(head)).chain(parts).chain([Ok(encode_bounds(&bounds))])))
 }
 
-/// What a request does to the pause of a service's channels.
+/// What a request does to the pause of a service's channels. The pause keeps their messages out of the
+/// service's log, so that a backup's copies of several services fit together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Hold {
     None,
     Begin,
-    /// With the end of the log at its beginning.
+    /// Ends the pause. The sequence is where the log ended when the pause began.
     End(Sequence),
 }
 
 /// Returns the records with the positions of the pipeline's inputs, and then one with the bounds at which the
 /// backup ends.
 ///
-/// For a service, `Hold::Begin` pauses the channels before anything is read. `Hold::End` ends that pause
-/// afterwards, and reports in the bounds whether a channel has added entries to the log meanwhile.
+/// For a service, `Hold::Begin` pauses the channels before anything is read, so that a backup's copies of
+/// several services fit together. A later request with `Hold::End` ends that pause. The pause also times out,
+/// so the bounds then report whether a channel has added entries to the log meanwhile.
 pub(crate) fn end(hosted: &Hosted, history: Bounds, hold: Hold) -> Result<Records, Error> {
     let pipeline = &hosted.pipeline;
     let stream = hosted.pipeline.stream();
@@ -126,6 +135,7 @@ pub(crate) fn end(hosted: &Hosted, history: Bounds, hold: Hold) -> Result<Record
     let dead_letters = stream.dead_letter_count()?;
     let (inputs, next) = read_inputs_and_end(hosted)?;
     let input_records = inputs.into_iter().map(|(name, text)| encode(Kind::Input, &name, 0, &text));
+    // Retention has removed the events below `expired`. `defined_micros` is when the definition last changed.
     let expired = Some(stream.expired_sequence()?);
     let defined_micros = defined_micros(pipeline.directory());
     let mut bounds = build!(Bounds { next, dead_letters, expired, defined_micros, ..history });
@@ -140,14 +150,16 @@ pub(crate) fn end(hosted: &Hosted, history: Bounds, hold: Hold) -> Result<Record
 /// The name and the stored position of each input.
 type InputPositions = Vec<(String, Vec<u8>)>;
 
-/// Returns the positions of the pipeline's inputs, and the end of its committed events. It tries to read that
-/// end at a moment when the positions don't change.
+/// Returns the positions of the pipeline's inputs, and the end of its committed events. It reads the
+/// positions before and after that end, and starts again if they differ. After `MAX_INPUT_ATTEMPTS`, it
+/// returns the last values anyway.
 fn read_inputs_and_end(hosted: &Hosted) -> Result<(InputPositions, Sequence), Error> {
     let stream = hosted.pipeline.stream();
     let mut inputs = read_inputs(hosted)?;
     let mut end = stream.committed();
-    // An input records a new file before it publishes the file's events. If the backup had those events but
-    // not that record, the restored input would publish them again.
+    // The positions must not be older than `end`. An input adds a new file to its positions before it
+    // publishes the file's events. If the backup had those events, but positions without that file, the
+    // restored input would publish the events again.
     for _ in 0..MAX_INPUT_ATTEMPTS {
         let reread = read_inputs(hosted)?;
         if reread == inputs {
@@ -168,6 +180,7 @@ fn read_inputs(hosted: &Hosted) -> Result<InputPositions, Error> {
 /// Which events a client asks for.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Wanted {
+    /// Whether the client asks for the dead letters instead of the stream's events.
     pub(crate) are_dead: bool,
     /// The sequence and the CRC-32C of the last event that the client has.
     pub(crate) last: Option<(Sequence, u32)>,
@@ -200,8 +213,9 @@ impl Wanted {
         Ok(oldest..end)
     }
 
-    /// Starts after the client's last event if `range` has exactly that event, and otherwise at the start of
-    /// `range`. `batch` is only a buffer.
+    /// Opens a reader after the client's last event if `range` has exactly that event, and otherwise at the
+    /// start of `range`. The checksum must match too, because after a failover the same sequence may name
+    /// another event. `batch` is only a buffer.
     fn start(
         self,
         stream: &Stream,
@@ -212,6 +226,7 @@ impl Wanted {
             && range.contains(&last)
         {
             let mut events = self.open(stream, last..range.end)?;
+            // This consumes the event `last`, so `events` then continues at `last + 1`.
             if read_checksum(&mut events, batch)? == Some(checksum) {
                 return Ok(Start { first: last + 1, continues: true, events });
             }

@@ -27,7 +27,8 @@ pub(crate) fn find_last_calls(log: &Stream, calls: u64) -> Result<Sequence, Cons
         end = start;
         step *= 4;
     }
-    // Beyond the searched range, assume that every entry is a call.
+    // The search has ended with `missing` calls still to find. If it has reached the log's first entry, this
+    // returns `first`. Otherwise it is an estimate, which takes every entry before `end` for a call.
     Ok(end.saturating_sub_unsigned(missing).max(first))
 }
 

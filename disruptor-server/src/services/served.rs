@@ -27,7 +27,8 @@ use super::formats::{Formats, Syntax};
 use super::query_input::QueryInput;
 use super::reply::{Replied, RequestError, Responding};
 
-/// Returns an error if the body isn't of the query's type.
+/// Parses a request's body, and returns a future that runs the query. Returns an error if the body isn't of
+/// the query's type.
 type Query<D> =
     Box<dyn Fn(Service<D>, &[u8], Option<&Caller>, QueryLimits) -> Result<Responding, String> + Send + Sync>;
 
@@ -171,6 +172,8 @@ impl<D: Declaration> Served<D> {
         self
     }
 
+    /// Adds a query that runs `read` on the state of the stage `STAGE`. It is stored as a closure from a JSON
+    /// body to a JSON reply, so that queries of different types fit into one list.
     fn add_query<S, Q, R, const STAGE: usize>(
         mut self,
         name: Option<String>,
@@ -186,6 +189,7 @@ impl<D: Declaration> Served<D> {
         let query: Query<D> =
             Box::new(move |service, body, caller, QueryLimits { after, timeout, arrived }| {
                 let read = Arc::clone(&read);
+                // Parse before the future starts, so that another query can be tried if the body doesn't fit.
                 let query = Q::new(parse_query(body)?, caller);
                 Ok(Box::pin(async move {
                     let request = service.request().arrived(arrived).after(after).timeout(timeout);
@@ -249,6 +253,9 @@ impl<D: Declaration> Served<D> {
         self.named_query_workers::<S, Q, P, R, STAGE>(name, read, combine).describe_last::<Q::Body, R>()
     }
 
+    /// Adds a query that runs `read` on the state of each worker of the stage `STAGE`, and replies with what
+    /// `combine` makes of the results. It is stored as a closure from a JSON body to a JSON reply, so that
+    /// queries of different types fit into one list.
     fn add_workers_query<S, Q, P, R, const STAGE: usize>(
         mut self,
         name: Option<String>,
@@ -268,6 +275,7 @@ impl<D: Declaration> Served<D> {
             Box::new(move |service, body, caller, QueryLimits { after, timeout, arrived }| {
                 let read = Arc::clone(&read);
                 let combine = Arc::clone(&combine);
+                // Parse before the future starts, so that another query can be tried if the body doesn't fit.
                 let query = Q::new(parse_query(body)?, caller);
                 Ok(Box::pin(async move {
                     let request = service.request().arrived(arrived).after(after).timeout(timeout);
@@ -372,7 +380,8 @@ impl<D: Declaration> Backend for Served<D> {
         caller: Option<&Caller>,
         arrived: Instant,
     ) -> Result<Responding, RequestError> {
-        // An invalid body doesn't fail here, because the call can still be a retry of an earlier call.
+        // An invalid body doesn't fail here, because the call may be a retry of one that an earlier build
+        // accepted. `send_parsed` returns the parser's error unless the log has the call's id.
         let input = self.formats.parse(body);
         let mut request = self.service.request().arrived(arrived);
         if let Some(id) = id {
@@ -381,6 +390,7 @@ impl<D: Declaration> Backend for Served<D> {
         if let Some(caller) = caller {
             request = request.caller(caller);
         }
+        // The body is passed along with the input, because its hash is stored to recognize a retry.
         let is_json = self.formats.syntax == Syntax::Json;
         let body = Body::new(body, is_json);
         let input_or_error = input.as_ref().map_err(String::as_str);
@@ -444,7 +454,9 @@ impl<D: Declaration> Backend for Served<D> {
     fn published(&self) -> Published {
         let contract = self.service.contract();
         let syntax = self.formats.syntax;
-        // The user's own conversions, and bytes, look different over HTTP than their types say.
+        // Publish a type's schema only if it describes what is sent over HTTP. It doesn't if the user's own
+        // functions convert the bodies (`Custom`), or for a reply of plain bytes. If the input is bytes or
+        // text (`Encoded`), `raw_input` describes the JSON inside it.
         let is_reply_json = syntax != Syntax::Custom && TypeId::of::<D::Reply>() != TypeId::of::<Vec<u8>>();
         let publish = |added: &Added<D>| PublishedQuery { name: added.name.clone(), schemas: added.schemas };
         Published {
@@ -468,8 +480,8 @@ impl<D: Declaration> Backend for Served<D> {
         limits: QueryLimits,
     ) -> Result<Responding, RequestError> {
         let mut reasons = Vec::new();
-        // Several queries may have no name. Try the one that was added last first, because earlier releases
-        // kept only that one. The first that can parse the body answers.
+        // Several queries may have no name. The first that can parse the body answers. Try them from the last
+        // added to the first, because earlier releases kept only the last one, and it must still win.
         for added in self.queries.iter().rev().filter(|added| added.name.as_deref() == name) {
             match (added.query)(self.service.clone(), body, caller, limits) {
                 // Fail immediately during a recovery, instead of letting the query block until its timeout.

@@ -49,7 +49,8 @@ pub(crate) struct Permissions {
 
 impl Permissions {
     /// Returns the permissions, and the problems of any invalid entries. The permissions are returned even if
-    /// there are problems, so that the same errors aren't reported again for each stage.
+    /// there are problems, so that the caller can check the stages against them. With no permissions, each
+    /// stage would report errors that only follow from the same problems.
     pub(crate) fn new(allowed: &Allowed) -> (Self, Vec<Problem>) {
         let mut problems = Vec::new();
         let targets = match Targets::new(&allowed.targets) {
@@ -60,6 +61,7 @@ impl Permissions {
             }
         };
         report_relative_paths("directories", &allowed.directories, &mut problems);
+        // `read` concerns inputs, so it is only checked here, and isn't part of the permissions.
         report_relative_paths("read", &allowed.read, &mut problems);
         report_unusable_programs(&allowed.programs, &mut problems);
         let authorities = read_authorities(&allowed.authorities, &mut problems);
@@ -105,6 +107,7 @@ fn read_authorities(paths: &[PathBuf], problems: &mut Vec<Problem>) -> Vec<Certi
             Ok(certificates) => authorities.extend(certificates),
             Err(reason) => {
                 let text = format!("cannot read certificates from {}: {reason}", path.display());
+                // `ca_files` is the name of `Allowed::authorities` in the configuration.
                 problems.push(Problem::new(text).at(format!("/ca_files/{index}")));
             }
         }
@@ -114,8 +117,10 @@ fn read_authorities(paths: &[PathBuf], problems: &mut Vec<Problem>) -> Vec<Certi
 
 /// Whether `path` is absolute, has no `..`, and lies in one of the allowed `directories`.
 ///
-/// `ancestors` go upwards from `path`, or from its directory. The first one that exists is checked with its
-/// symlinks resolved, because a symlink could lead out of an allowed directory.
+/// `path` needn't exist yet. The first of `ancestors` that exists is checked with its symlinks resolved,
+/// because a symlink could lead out of an allowed directory. `ancestors` go upwards. For a stage's directory
+/// they begin at `path`. For an input's file they begin at its directory, and a file that is a link is
+/// checked elsewhere.
 pub(crate) fn is_below_any<'a>(
     path: &Path,
     mut ancestors: impl Iterator<Item = &'a Path>,
@@ -126,15 +131,15 @@ pub(crate) fn is_below_any<'a>(
     is_plain && directories.iter().any(|allowed| is_below(path, &real_ancestor, allowed))
 }
 
-/// Whether `path` lies in the directory `allowed`. `real_ancestor` is the part of `path` that exists, with
-/// its symlinks resolved.
+/// Whether `path` lies in the directory `allowed`, or is `allowed` itself. `real_ancestor` is the nearest
+/// existing ancestor of `path`, with its symlinks resolved. For a directory, that may be `path` itself.
 fn is_below(path: &Path, real_ancestor: &Path, allowed: &Path) -> bool {
     if !path.starts_with(allowed) {
         return false;
     }
     match allowed.canonicalize() {
-        // The operator has allowed exactly this path. For an input's file, `real_ancestor` is the file's
-        // directory, and so lies above `allowed`.
+        // The operator has allowed exactly this path, which may be an input's file. `real_ancestor` is then
+        // the file's directory. It lies above `allowed`, so the comparison is the reverse of the usual one.
         Ok(real_allowed) if path == allowed => real_allowed.starts_with(real_ancestor),
         // The usual case: no symlink may lead out of the allowed directory.
         Ok(real_allowed) => real_ancestor.starts_with(real_allowed),
@@ -143,7 +148,8 @@ fn is_below(path: &Path, real_ancestor: &Path, allowed: &Path) -> bool {
     }
 }
 
-/// Locates a command's executable in the same way as the OS.
+/// Fails with the reason unless a command's program is an executable file. Like the OS, it searches `PATH` if
+/// the program's name has no `/`.
 fn check_program(command: &[String]) -> Result<(), String> {
     let program = command.first().ok_or("it has no command")?;
     let is_executable =

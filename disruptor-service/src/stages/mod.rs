@@ -59,20 +59,21 @@ impl<E: Into<BoxError>> Returns for Result<(), E> {
     }
 }
 
-/// Records a failure, and returns an error that stops the ring regardless of the stage's `on_error` policy.
+/// Reports a failure to the service's supervisor through `ports`, which ends the current run. Returns an
+/// error for the stage to return, which stops the ring regardless of the stage's `on_error` policy.
 #[cold]
 pub(crate) fn stop(ports: &Ports, failure: Failure) -> BoxError {
     ports.fail(failure.clone());
     Fatal::new(failure).into()
 }
 
-/// Describes the error or the panic of a handler.
+/// Turns a handler's panic (the outer error) or the error that it has returned (the inner one) into a text.
 #[inline(always)]
 fn describe(outcome: Result<HandlerResult, String>) -> Result<(), String> {
     outcome?.map_err(|error| error.to_string())
 }
 
-/// Runs a stage that is a function of its arguments.
+/// Runs a plain stage: one that has no state and no effect, so that it is a function of its arguments.
 #[derive(Clone)]
 pub struct Plain {
     pub(crate) name: &'static str,
@@ -93,7 +94,10 @@ impl Plain {
         if !header.is_call() {
             return Ok(());
         }
+        // The stopwatch times only a sample of the calls.
         let timed_call = || self.stopwatch.time(header, call).into_result();
+        // The guard catches a panic, and lets a crash of the process be traced to this call. Any error or
+        // panic stops the ring, and `FailureKind::Input` says that it happened while an input was handled.
         describe(self.guard.run(header.sequence, FailureKind::Input, timed_call)).map_err(|reason| {
             let failure = Failure::new(FailureKind::Input, reason).at(header.sequence).in_stage(self.name);
             stop(&self.ports, failure)

@@ -1,5 +1,8 @@
 //! Detects divergence. The leader writes hashes of its replies, outputs and snapshots to the log, and every
 //! replay compares them with its own hashes.
+//!
+//! A *record* is an entry of the log with the leader's hashes for a range of earlier entries. The *schedule*
+//! is the set of calls that handlers have scheduled for a later time.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -20,7 +23,8 @@ pub(crate) fn add(hash: u64, bytes: &[u8]) -> u64 {
     XxHash64::oneshot(hash, bytes)
 }
 
-/// A sum over the results of entries. It is never stored.
+/// A sum over the results of entries. It is never stored. When a snapshot is made by replaying the log, equal
+/// digests show that the replay has had the same results as the live run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Digest(u64);
 
@@ -31,6 +35,7 @@ impl Digest {
         self.0 = self.0.wrapping_add(combine([sequence.cast_unsigned(), hash].into_iter()));
     }
 
+    /// Adds a call that the entry has scheduled or cancelled, which `change` describes.
     pub(crate) fn add_schedule(&mut self, sequence: Sequence, change: &[u8]) {
         self.add_entry(sequence, add(0, change));
     }
@@ -49,9 +54,10 @@ pub(crate) struct Hashes {
     recorded: Sequence,
     /// The sequence and the hash of each change of the scheduled calls.
     schedule: VecDeque<(Sequence, u64)>,
-    /// Other stages have scheduled the calls of earlier entries.
+    /// The schedule is compared only from this sequence on. Earlier entries ran before a stage was removed or
+    /// resharded.
     compares_schedule_from: Sequence,
-    /// It covers all entries so far, also those that are forgotten here.
+    /// It covers all entries so far, also those whose hashes `forget_before` has dropped.
     pub(crate) digest: Digest,
 }
 
@@ -92,10 +98,12 @@ impl Hashes {
         self.first + self.values.len() as Sequence
     }
 
+    /// Adds the hash of an entry's reply and outputs. Entries must be added in order.
     #[inline]
     pub(crate) fn push(&mut self, sequence: Sequence, hash: u64) {
         // `values` needs one hash for each sequence, so fill a gap with 0. A gap arises if someone publishes
-        // a delayed event to the log, because consumers skip its sequence.
+        // a delayed event to the log: consumers never receive the event that sets the timer, so its sequence
+        // is skipped.
         while self.end() < sequence {
             self.values.push_back(0);
         }
@@ -105,12 +113,16 @@ impl Hashes {
 
     /// Returns the number of entries that need a record.
     pub(crate) fn unrecorded(&self) -> usize {
+        // Two kinds of entries need none: those below `recorded`, for which this replica has written a
+        // record, and those below `first`, which a record that was read from the log has covered.
         (self.end() - self.recorded.max(self.first)) as usize
     }
 
     /// Creates a record for the next entries that need one, at most `max_entries`, and passes it to `write`.
     /// Returns whether `write` has written it. If not, the entries still need a record.
     pub(crate) fn record(&mut self, max_entries: usize, write: impl FnOnce(Record<'_>) -> bool) -> bool {
+        // Begin after the records that this replica has written (`recorded`) or has read from the log
+        // (`first`).
         let from = self.recorded.max(self.first);
         let to = from + self.unrecorded().min(max_entries) as Sequence;
         let bytes = self.encode_record(from..to);
@@ -141,6 +153,7 @@ impl Hashes {
     /// Compares the leader's `record`, which is in the log at `sequence`, with this replica's hashes, and
     /// fails if they differ. Either way, it forgets the hashes of the entries that the record covers.
     pub(crate) fn verify(&mut self, sequence: Sequence, record: Record<'_>) -> Result<(), Failure> {
+        // A record that is too short to decode has no hashes to compare.
         let Some(leader) = LeaderHashes::decode(record) else { return Ok(()) };
         let compared = self.compare(sequence, &leader);
         self.forget_before(leader.to.min(self.end()));
@@ -150,7 +163,8 @@ impl Hashes {
     /// Fails if this replica's hashes differ from the leader's, which are in the log at `logged_at`.
     fn compare(&self, logged_at: Sequence, leader: &LeaderHashes<'_>) -> Result<(), Failure> {
         self.compare_each_entry(leader)?;
-        // The other two hashes cover the whole record, so they need all of its entries.
+        // The combined hash and the schedule's hash cover the whole record, so they need all of its entries.
+        // This replica may lack the first ones if it started from a snapshot.
         let has_all_entries = self.first <= leader.from && leader.to <= self.end();
         if has_all_entries {
             self.compare_combined(leader)?;
@@ -175,7 +189,8 @@ impl Hashes {
         Ok(())
     }
 
-    /// Fails if the combined hash of the record's entries differs from the leader's.
+    /// Fails if the combined hash of the record's entries differs from the leader's. This finds a difference
+    /// that the 16 bits of each entry miss, but can't tell which entry differs.
     fn compare_combined(&self, leader: &LeaderHashes<'_>) -> Result<(), Failure> {
         let LeaderHashes { from, to, .. } = *leader;
         let own = combine((from..to).map(|sequence| self.hash_of(sequence)));
@@ -188,7 +203,8 @@ impl Hashes {
     /// Fails if the record's entries have changed the scheduled calls in another way than on the leader.
     fn compare_schedule(&self, logged_at: Sequence, leader: &LeaderHashes<'_>) -> Result<(), Failure> {
         let LeaderHashes { from, to, .. } = *leader;
-        // Such early entries ran on different stages, so this build can't reproduce what they scheduled.
+        // The record begins before a stage was removed or resharded, so this build can't reproduce what its
+        // entries scheduled.
         if from < self.compares_schedule_from {
             return Ok(());
         }
@@ -206,6 +222,7 @@ impl Hashes {
         Err(Failure::new(FailureKind::Diverged, reason).at(logged_at))
     }
 
+    /// Drops the hashes and the changes to the schedule of the entries below `end`.
     fn forget_before(&mut self, end: Sequence) {
         let covered = (end - self.first).max(0);
         self.values.drain(..covered as usize);

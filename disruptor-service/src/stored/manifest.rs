@@ -1,6 +1,9 @@
 //! The manifest: what recovery depends on, apart from the log and the saved states.
 //!
 //! The manifest is stored in a note of the log, and in every snapshot.
+//!
+//! A *run* of a service begins with a recovery, from a snapshot or from the start of the log. A change, such
+//! as a new stage, is planned with the sequence `UNRECORDED`, and gets its real sequence from `recorded_at`.
 
 use disruptor_engine::Stream;
 use disruptor_journal::Sequence;
@@ -34,7 +37,7 @@ pub(crate) struct Manifest {
     pub(crate) rebuilt_at: Sequence,
     /// The generation of that rebuild.
     pub(crate) rebuilt_in: u64,
-    /// These stages can't reproduce the results of earlier entries.
+    /// The current stages can't reproduce the results of the entries before this sequence.
     pub(crate) replays_from: Sequence,
     /// The hashes of earlier snapshots cover other stages or other workers.
     pub(crate) hashes_from: Sequence,
@@ -130,7 +133,8 @@ impl Manifest {
         }
     }
 
-    /// Returns a manifest under which no stateful stage handles any call.
+    /// Returns a manifest under which no stateful stage handles any call. It is for a copy of the stages that
+    /// only finds out which workers a call reaches.
     pub(crate) fn unstarted(stages: &[StageInfo]) -> Self {
         let is_effect = false;
         // Each stage's first sequence is `UNRECORDED`, which lies after every entry.
@@ -185,9 +189,11 @@ impl Manifest {
         workers_changed_at.min(self.replays_from)
     }
 
-    /// Returns true if a run whose first entry was `first` must have the same states as the leader. It
-    /// needn't if `build_from` isn't 0 and the run began at or before it, because a new build may keep more
-    /// in its states, and each replica began to keep that only when it was upgraded.
+    /// Returns true if a run whose first entry was `first` must have the same states as the leader.
+    ///
+    /// A new build may keep more in its states than the old one, and each replica began to keep that at the
+    /// moment of its own upgrade. The states may therefore differ up to `build_from`, and only a run that
+    /// began after it is sure to share them. A `build_from` of 0 means that there was no such upgrade.
     pub(crate) fn shares_states(&self, first: Sequence) -> bool {
         self.build_from == 0 || first > self.build_from
     }
@@ -221,7 +227,8 @@ impl Manifest {
         self
     }
 
-    /// Returns true if stages that were started under this manifest would run the same under the other.
+    /// Returns true if stages that were started under this manifest would run the same under the other, so
+    /// that they needn't restart when the other is stored. The caller compares `strict_from` itself.
     pub(crate) fn runs_like(&self, other: &Self) -> bool {
         // Of an effect, only the id and the name matter. A stateful stage must match in every field.
         let runs_the_same = |(ours, theirs): (&Stage, &Stage)| {

@@ -1,4 +1,6 @@
 //! The pending timers of a stream, ordered by sequence and by due time.
+//!
+//! A timer is a stored event that is published again at its due time. That event's sequence identifies it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;
@@ -21,7 +23,9 @@ impl Schedule {
         self.by_sequence.is_empty()
     }
 
+    /// Adds a timer, or replaces the one with this sequence.
     pub(super) fn insert(&mut self, sequence: Sequence, due: SystemTime, stored: Box<[u8]>) {
+        // A replaced timer may have another due time, which must not stay in `by_due`.
         self.remove(sequence);
         self.by_sequence.insert(sequence, (due, stored));
         self.by_due.insert((due, sequence));

@@ -21,6 +21,7 @@ pub(super) async fn serve<F: Future<Output = Response>>(
     request: Request<Body>,
     respond: impl Fn(Request<Body>) -> F,
 ) -> Response {
+    // The caller has already checked that the origin is allowed, so the response can simply repeat it.
     let cors = CorsLayer::new()
         .allow_origin(AllowOrigin::mirror_request())
         .allow_methods([Method::GET, Method::HEAD, Method::POST, Method::PUT, Method::DELETE])
@@ -30,6 +31,7 @@ pub(super) async fn serve<F: Future<Output = Response>>(
     let is_preflight = request.method() == Method::OPTIONS;
     let service = cors.layer(service_fn(move |request| respond(request).map(Ok::<_, Infallible>)));
     let Ok(mut response) = service.oneshot(request).await;
+    // The layer has answered the preflight itself, with 200 and no body. Report that as 204.
     if is_preflight {
         *response.status_mut() = StatusCode::NO_CONTENT;
     }

@@ -1,4 +1,8 @@
 //! Finds the files of an input: those that match its path, and their rotated versions.
+//!
+//! The input's path names one file, or has a pattern in its last part. An *archive* is a directory into which
+//! the input's files are rotated, together with the naming that rotation uses there. `origins` are the names
+//! under which the known files were first found.
 
 use std::collections::{BTreeSet, HashSet};
 use std::ffi::{OsStr, OsString};
@@ -73,6 +77,7 @@ impl Listing {
     /// Keeps one entry for each file, to which links can give several names. It prefers a name that matches
     /// the input's path.
     fn keep_one_name_per_file(&mut self) {
+        // The entries whose names match sort first, and `retain` keeps the first entry of each file.
         self.entries.sort_by_cached_key(|entry| (!entry.is_named(), entry.path.clone()));
         let mut ids = HashSet::new();
         self.entries.retain(|entry| ids.insert(entry.id));
@@ -119,9 +124,9 @@ impl Selector {
         naming(name, &|original| self.matches(original))
     }
 
-    /// Like `naming`, but only for the input's own files. A pattern may also match files that other programs
-    /// rotate into the same archive directory. So with a pattern, the name before rotation must be in
-    /// `origins`, or exist in the input's directory.
+    /// Returns the rotation scheme that has produced `name`, if it is a rotated name of one of this input's
+    /// files. A pattern may also match files that other programs rotate into the same archive directory. So
+    /// with a pattern, the name before rotation must be in `origins`, or exist in the input's directory.
     fn own_naming(&self, name: &str, origins: &HashSet<&str>) -> Option<Naming> {
         let is_own = |original: &str| {
             self.pattern.is_none() || origins.contains(original) || self.directory.join(original).exists()
@@ -130,7 +135,8 @@ impl Selector {
     }
 
     /// Searches the directory of the input's path for the files with these ids, whatever their names are now.
-    /// Returns the files that it can open, as entries with the role `Held`.
+    /// Returns the files that it can open, as entries with the role `Held`: files that the input can read
+    /// only because it keeps them open.
     pub(super) fn find_moved(&self, ids: &[FileId]) -> Vec<Entry> {
         // Narrow the search by inode first, which needs no file's metadata.
         let names = self.names_with_inodes_of(ids);
@@ -189,6 +195,9 @@ impl Selector {
         if self.matches(name) {
             return Some(Role::Named);
         }
+        // If the path is `app.log`, then `app.log.1` beside it belongs to the input without further proof.
+        // Any other rotated name, and any with a pattern, counts only if an archive has this directory and
+        // that naming.
         let is_rotation_of_single_file = self.pattern.is_none() && without_suffix(name) == self.name;
         if is_rotation_of_single_file {
             // With `since: 0`, no file counts as older than the input.
@@ -231,11 +240,12 @@ impl Selector {
         Some(Role::Rotated { since: archive.since })
     }
 
-    /// Finds the rotated files that [`list`](Self::list) misses, given the same `archives` and `origins`. It
-    /// searches the input's directory, the directories that the operator allows, and their direct
-    /// subdirectories.
+    /// Finds the rotated files that [`list`](Self::list) misses, given the same `archives` and `origins`, so
+    /// that the caller can discover new archives. It searches the input's directory, the directories that the
+    /// operator allows, and their direct subdirectories.
     ///
-    /// `foreign` collects the directories that belong to other programs. The search skips them.
+    /// `foreign` collects the directories that belong to other programs, because they have a current log file
+    /// with a name like the input's. The search skips them.
     pub(super) fn search(
         &self,
         archives: &[Archive],
@@ -261,8 +271,14 @@ impl Selector {
 
     /// Describes a rotated file that a search has found in `directory`.
     fn describe_rotated_file(&self, entry: Entry, directory: &Path, origins: &HashSet<&str>) -> RotatedFile {
+        // The search has just found a naming for this name. It can be `None` here only if the file with the
+        // original name has disappeared since.
         let naming = self.own_naming(&entry.name, origins).unwrap_or(Naming::Other);
+        // The file obviously belongs to the input if it is in the input's directory or directly below it, and
+        // is named like an existing file of the input plus a suffix, as `app.log.1` is.
         let is_obvious = self.is_near(directory) && self.is_rotation_of_existing_file(&entry.name);
+        // The caller may add this archive. Its unknown files that are older than this file then count as
+        // predating the input, and aren't read.
         let archive = Archive { directory: directory.to_owned(), naming, since: entry.version.modified };
         RotatedFile { entry, archive, is_obvious }
     }
@@ -283,6 +299,7 @@ impl Selector {
 
     /// Whether `list` finds the file `name` in `directory`, which was rotated with this `naming`.
     fn is_listed(&self, directory: &Path, name: &str, naming: Naming, archives: &[Archive]) -> bool {
+        // These are the rules of `role_in_archive` and `role_in_own_directory`, which `list` applies.
         let is_in_archive = archives.iter().any(|it| it.directory == directory && it.naming == naming);
         if self.directory != directory {
             return is_in_archive;
@@ -294,6 +311,7 @@ impl Selector {
     /// Whether `name` is that of an existing file of the input, plus a rotation suffix.
     fn is_rotation_of_existing_file(&self, name: &str) -> bool {
         let base = without_suffix(name);
+        // The suffix must have a number or a date. Compression alone, as in `app.log.gz`, doesn't count.
         let has_rotation_suffix = base != without_compression(name);
         has_rotation_suffix && self.matches(base) && self.directory.join(base).exists()
     }
@@ -312,8 +330,9 @@ impl Selector {
         directories
     }
 
-    /// Whether a directory belongs to another program, because it or its parent has a current log file that
-    /// isn't this input's.
+    /// Whether a directory belongs to another program, because it or its parent has a current log file with a
+    /// name that matches the input's path. For the input `/logs/a/app.log`, the file `/logs/b/app.log` makes
+    /// `/logs/b` and `/logs/b/old` foreign.
     fn is_foreign(&self, directory: &Path) -> bool {
         let directory_and_parent = directory.ancestors().take(2);
         for candidate in directory_and_parent {
@@ -361,7 +380,8 @@ impl Selector {
     fn may_follow_link(&self, link: &Path) -> bool {
         match link.canonicalize() {
             Ok(real) => self.sources.may_read_real(&real),
-            // For a broken link, reading its metadata in `Listing::add_file` decides.
+            // The link is broken, so there is no target to check. `Listing::add_file` then fails to read its
+            // metadata, and leaves the link out or reports it as unreadable.
             Err(_) => true,
         }
     }

@@ -53,6 +53,8 @@ impl Finding {
         Self { key: Some(key.to_owned()), ..self }
     }
 
+    /// Returns what identifies this finding in the next evaluation of the rules. The text and the level are
+    /// left out, so the alert stays the same one when they change.
     pub(super) fn identity(&self) -> Identity {
         Identity {
             kind: self.alert.kind,

@@ -1,6 +1,10 @@
 //! The history of the pipelines over the last day. Each stage has a small number of points, which are kept in
 //! memory and in a file.
 //!
+//! A *sample* is a pipeline's status at one moment. A *point* holds the metrics of one *step*, an interval of
+//! time that is numbered from 1970 on. The hourly series covers the last hour in steps of 10 s, and the daily
+//! series covers the last day in steps of 2 minutes.
+//!
 //! | module | purpose |
 //! |---|---|
 //! | `series` | points in equal steps of time |
@@ -81,10 +85,12 @@ struct Sampling {
 }
 
 impl Track {
-    /// Adds a point to the hourly series, and brings the daily series up to date.
+    /// Adds a point to the hourly series, and brings the daily series up to date. `None` means that the step
+    /// has no data.
     fn put(&mut self, step: u64, point: Option<Point>) {
         self.hour.put(step, point, HOUR_POINTS);
-        // Step N of the daily series is complete at step `N * MERGED_POINTS` of the hourly one.
+        // Step N of the daily series is complete at step `N * MERGED_POINTS` of the hourly one. Merge it
+        // unless the daily series already ends with it.
         let last_complete_day_step = step / MERGED_POINTS;
         let is_merged = last_complete_day_step == self.day.end();
         if !is_merged {
@@ -103,6 +109,8 @@ impl Track {
     /// Adds `point`, after filling in its rate and its failures from how much the counters have grown since
     /// the last sample.
     fn record(&mut self, sampling: Sampling, counters: Counters, point: Point) {
+        // On a track's first sample, there are no earlier counters. The step then gets no data, unless the
+        // counters are known to have started at zero.
         let last = match self.last.replace(counters) {
             Some(last) => last,
             None if sampling.needs_baseline => return self.put(sampling.step, None),
@@ -119,7 +127,8 @@ impl Track {
     fn record_group(&mut self, sampling: Sampling, group: &GroupStatus) {
         let point = Point { backlog: rounded(group.waiting as f64), ..Point::default() };
         let counters = Counters { events: group.acknowledged, failures: group.dead };
-        // A group's counts survive restarts and failovers, so its first sample is only a baseline.
+        // A group's counts survive restarts and failovers, so they needn't have started at zero. Its first
+        // sample therefore gives no point, and is only the baseline for the next one.
         self.record(Sampling { needs_baseline: true, ..sampling }, counters, point);
     }
 
@@ -151,6 +160,7 @@ impl Tracks {
         let published = Counters { events: status.events, failures: 0 };
         self.published.record(sampling, published, Point::default());
 
+        // A group's track is kept among those of the stages, under the name `group:NAME`.
         let groups: BTreeMap<_, _> = status.groups.iter().map(|it| (it.stage_name(), it)).collect();
         let is_stage = |name: &String| status.stages.iter().any(|stage| stage.name == *name);
         self.stages.retain(|name, _| groups.contains_key(name) || is_stage(name));
@@ -178,8 +188,8 @@ impl History {
         Duration::from_secs((now.as_secs() / STEP_SECONDS + 1) * STEP_SECONDS) - now
     }
 
-    /// Adds a point for each source, and drops the sources that no longer exist. `elapsed` is the time since
-    /// the last call.
+    /// Adds a point for each pipeline in `samples`, and forgets all other pipelines. `elapsed` is the time
+    /// since the last call.
     pub(super) fn record(&mut self, now: SystemTime, elapsed: Duration, samples: &[Sample]) {
         let step = Self::step(now);
         // A point stands for a whole step, so compute rates over at least that long. The first interval after
@@ -190,9 +200,12 @@ impl History {
         self.now = step;
         let names: BTreeSet<_> = samples.iter().map(|sample| &sample.status.name).collect();
         self.pipelines.retain(|name, _| names.contains(name));
+        // A closed pipeline has no counters to read. It keeps its earlier points, and gets no new one.
         for sample in samples.iter().filter(|sample| !sample.is_closed) {
-            // A served pipeline that is new since the last call counts from zero, so all its events belong to
-            // this step. An embedded source, or any source at the first call, may have run for a long time.
+            // This decides what a track's first sample means. A served pipeline that is new since the last
+            // call counts from zero, so all its events belong to this step. A pipeline that the embedding
+            // program runs, or any pipeline at the first call, may have run for a long time. Its first sample
+            // is only a baseline.
             let may_have_older_events = is_first_call || !sample.status.source.is_served();
             let sampling = Sampling { step, seconds, needs_baseline: may_have_older_events };
             let tracks = self.pipelines.entry(sample.status.name.clone()).or_default();

@@ -35,10 +35,13 @@ impl Search {
         Self { files: files.into_iter(), reader: None, line: Vec::new(), found: None, position: NO_EVENT }
     }
 
-    /// Reads on to the first line whose sequence is at least `sequence`, and returns whether it equals
-    /// `line`.
+    /// Returns whether the files have exactly this `line` for the event `sequence`. It reads on to the first
+    /// line whose sequence is at least `sequence`, and compares that one. It never goes back, so `sequence`
+    /// must grow from call to call.
     pub(super) fn has(&mut self, sequence: Sequence, line: &[u8]) -> io::Result<bool> {
         self.position = sequence;
+        // The previous call may already have read far enough, and its line is still in `self.line`. A line
+        // that isn't an event sets `found` to `None`, and so is skipped.
         while self.found.is_none_or(|found| found < sequence) {
             if !self.read_next_line()? {
                 break;
@@ -49,7 +52,8 @@ impl Search {
     }
 
     /// Reads the next complete line into `self.line`, and goes on to the next file where one ends. Returns
-    /// false after the last file.
+    /// false after the last file. It skips a last line without a newline, and a file that is gone, isn't a
+    /// plain file or may not be read.
     fn read_next_line(&mut self) -> io::Result<bool> {
         loop {
             if let Some(reader) = &mut self.reader {
@@ -96,7 +100,7 @@ pub(super) fn find_end(file: &File) -> io::Result<End> {
     let end = line_start(file, file.metadata()?.len())?;
     let last_newline = end.saturating_sub(1);
     let start = line_start(file, last_newline)?;
-    // The stamp is at the start of the line, so one block is enough.
+    // The stamp, which is the event's sequence and time, is at the start of the line, so one block is enough.
     let mut head = vec![0; (end - start).min(BLOCK_BYTES) as usize];
     file.read_exact_at(&mut head, start)?;
     Ok(End { length: end, last: Stamp::of_line(&head) })

@@ -67,6 +67,7 @@ impl Client {
     pub(super) fn new(permissions: Arc<Permissions>, timeout: Duration) -> Self {
         let config = http_config(&permissions.authorities, timeout).timeout_recv_body(Some(BODY_TIMEOUT));
         let state = Arc::<Mutex<State>>::default();
+        // The check of a new connection is part of the request, so it may take only a part of the `timeout`.
         let verify_time = VERIFY_TIME.min(timeout / 4);
         let connector = AllowedOnly {
             permissions,
@@ -90,7 +91,8 @@ impl Client {
         *request.headers_mut() = headers;
         let sent = self.agent.run(request);
         let mut state = lock(&self.state);
-        // The connector leaves this flag set if it fails.
+        // The connector, `AllowedOnly`, sets `is_connecting` when it begins, and clears it only if it
+        // succeeds.
         let failed_to_connect = std::mem::take(&mut state.is_connecting);
         match sent {
             Ok(response) => {
@@ -107,13 +109,16 @@ impl Client {
                 state.verifies = true;
                 Err(Error::Broken { reason: error.to_string(), is_verified })
             }
+            // Any other error, such as a response that isn't HTTP, is treated like a failure to connect, so
+            // it doesn't count against the events.
             Err(error) => Err(Error::Unreachable(error.to_string())),
         }
     }
 }
 
-/// Returns the beginning of a response's body, and discards the rest. If the body is truncated, the only
-/// consequence is that the connection can't be reused.
+/// Returns the beginning of a response's body. The rest is read and discarded, up to `MAX_BODY_BYTES`,
+/// because the connection can be reused only after the whole body. Errors are ignored, because the status has
+/// already decided the outcome.
 fn read_beginning(body: ureq::Body) -> Vec<u8> {
     let mut beginning = Vec::new();
     let mut reader = body.into_reader().take(MAX_BODY_BYTES);
@@ -156,6 +161,7 @@ impl AllowedOnly {
         let origin = Origin::of(details.uri).map_err(refused)?;
         self.permissions.targets.check(&origin).map_err(refused)?;
         let found = DefaultResolver::default().resolve(details.uri, details.config, details.timeout)?;
+        // `empty` is ureq's way to create an empty list of addresses. It resolves nothing.
         let mut allowed = Deferred.empty();
         for address in self.permissions.targets.select(&origin, &found).map_err(refused)? {
             allowed.push(address);
@@ -174,6 +180,8 @@ impl Connector for AllowedOnly {
     ) -> Result<Option<Self::Out>, ureq::Error> {
         // An early return leaves this set, which tells the client that connecting has failed.
         lock(&self.state).is_connecting = true;
+        // `details` has no addresses, because the resolver `Deferred` looks nothing up. Fill in the allowed
+        // ones.
         let resolved = ConnectionDetails {
             addrs: self.resolve_allowed(details)?,
             current_time: Arc::clone(&details.current_time),

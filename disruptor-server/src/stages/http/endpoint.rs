@@ -1,4 +1,8 @@
 //! Sends one request to a stage's URL, and decides what its response means.
+//!
+//! A `Failure` says who is at fault. With `Wait` the event isn't, and it is retried without limit. With
+//! `Attempt` it may be, and it becomes a dead letter after several attempts. With `Event` it is, and no retry
+//! can help.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -51,10 +55,12 @@ impl From<Failure> for Unsent {
 
 impl Endpoint {
     pub(super) fn new(stage: &HttpStage, permissions: Arc<Permissions>, source: String) -> Self {
+        // The check of the definition has already rejected invalid headers, so none is dropped here.
         let header = |(name, value): (&String, &Secret)| {
             Some((name.parse().ok()?, HeaderValue::from_str(value.reveal()).ok()?))
         };
-        // Header names are case-insensitive.
+        // Header names are case-insensitive. This map keeps one value for names that differ only in case,
+        // whereas collecting straight into a `HeaderMap` would keep both.
         let headers: HashMap<HeaderName, _> = stage.headers.iter().filter_map(header).collect();
         Self {
             url: stage.url.parse().expect("the URL was checked"),
@@ -72,11 +78,13 @@ impl Endpoint {
         Client::new(Arc::clone(&self.permissions), self.timeout)
     }
 
-    /// Sends one signed request, with the stage's configured headers and the events' `own` headers.
+    /// Sends one signed request, with the stage's configured headers and the headers in `own`, which describe
+    /// the request's events.
     fn post(&self, client: &mut Client, own: &EventHeaders, body: &[u8]) -> Result<Response<Vec<u8>>, Error> {
         let mut headers = self.headers.clone();
         for (name, value) in own.iter() {
-            // A configured header wins, unless it is the one for the events' first or last sequence.
+            // A configured header wins over one in `own` with the same name. The exceptions are the two
+            // headers with the events' first and last sequence, which aren't overridable.
             let is_overridden = is_overridable(name) && self.headers.contains_key(name);
             if !is_overridden {
                 headers.insert(name, value.clone());
@@ -94,15 +102,16 @@ impl Endpoint {
         body: &[u8],
     ) -> Result<(), Unsent> {
         match self.post(client, headers, body) {
-            // The target may have closed an idle connection, or may be down behind a proxy. To rule that out,
-            // resend on a verified connection: a new one that the client has seen to stay open.
+            // The events needn't be the cause of this break: the target may have closed an idle connection,
+            // or may be down behind a proxy. To find out, resend on a verified connection: a new one that the
+            // client has seen to stay open.
             Err(Error::Broken { is_verified: false, .. }) => self.resend(client, headers, body),
             sent => self.judge(sent).map_err(Unsent::from),
         }
     }
 
-    /// Sends a request once more after its connection broke. The client now uses a connection that it has
-    /// checked.
+    /// Sends a request once more after its connection broke. After a break, the client opens a new
+    /// connection, and checks that it stays open before it sends anything.
     fn resend(&self, client: &mut Client, headers: &EventHeaders, body: &[u8]) -> Result<(), Unsent> {
         let sent = self.post(client, headers, body);
         // If this connection breaks too, the events are the cause, so both requests count as attempts.
@@ -145,6 +154,7 @@ fn secrets(stage: &HttpStage) -> Vec<String> {
 
 /// Returns the failure that an unsuccessful response maps to.
 fn refusal(response: &Response<Vec<u8>>, secrets: &[String]) -> Failure {
+    // The reason appears in the status and in dead letters, so hide any credential that the target repeats.
     let mask = |text: &str| secrets.iter().fold(text.to_owned(), |text, it| text.replace(it, Secret::HIDDEN));
     let status = response.status();
     let delay = retry_after(response.headers());
@@ -181,7 +191,8 @@ fn retry_after(headers: &HeaderMap) -> Option<Duration> {
         Ok(seconds) if seconds >= 0.0 => seconds,
         Ok(_) => return None,
         Err(_) => {
-            // The target's clock may differ from ours.
+            // The value isn't a number, so read it as a date. Measure the delay from the response's `Date`,
+            // because the target's clock may differ from ours.
             let now = date(DATE).unwrap_or_else(SystemTime::now);
             date(RETRY_AFTER)?.duration_since(now).unwrap_or_default().as_secs_f64()
         }

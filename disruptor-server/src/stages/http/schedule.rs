@@ -2,6 +2,10 @@
 //!
 //! Only the oldest unfinished event of each key is ready, in flight or waiting for a retry. The key's other
 //! events are queued behind that event.
+//!
+//! A failure *blames the event* if the event may be its cause, as with the status 400 or a timeout. Other
+//! failures, such as 503 or a refused connection, may mean that the target is down. The whole stage then
+//! pauses, and afterwards *probes*: it sends one request at a time, until the target is back.
 
 use std::collections::hash_map::Entry as MapEntry;
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
@@ -27,6 +31,7 @@ pub(super) struct Schedule {
     queues: HashMap<Box<str>, VecDeque<Sequence>>,
     /// Events that can be sent for the first time.
     ready: BTreeSet<Sequence>,
+    /// The unfinished events that have failed at least once, each with its count of attempts and its backoff.
     failing: BTreeMap<Sequence, Retry>,
     /// Failed events that aren't in flight, by the time of their retry.
     retries: BTreeSet<(Instant, Sequence)>,
@@ -34,7 +39,8 @@ pub(super) struct Schedule {
     /// The delays for the whole stage, while the target is down or busy.
     backoff: Backoff,
     paused_until: Option<Instant>,
-    /// Whether the stage sends one request at a time, until the target accepts a request.
+    /// Whether the stage sends one request at a time, until a request succeeds or its failure blames the
+    /// event.
     is_probing: bool,
 }
 
@@ -72,7 +78,8 @@ impl Schedule {
         }
     }
 
-    /// Forgets all events, and frees their memory. A pause stays in effect.
+    /// Forgets all events, and frees their memory. The pause, the probing and the backoff stay in effect,
+    /// because they concern the target.
     pub(super) fn clear(&mut self) {
         let empty = Self::new(self.concurrency, self.policy.clone(), self.backoff.clone());
         *self = Self { paused_until: self.paused_until, is_probing: self.is_probing, ..empty };
@@ -87,6 +94,7 @@ impl Schedule {
                     queue.get_mut().push_back(sequence);
                     return;
                 }
+                // The empty queue records that the key has an unfinished event, which is this one.
                 MapEntry::Vacant(vacant) => _ = vacant.insert(VecDeque::new()),
             }
         }
@@ -120,11 +128,12 @@ impl Schedule {
         let retry = self.due_retry(now).map(Sendable::Retry);
         let new = self.next_new().map(Sendable::New);
         // A retry goes first, except while the stage probes whether the target is back. A new event is the
-        // better probe, because a failed event may fail for its own reasons.
+        // better probe, because an event that has failed before may fail again even though the target is up.
         if self.is_probing { new.or(retry) } else { retry.or(new) }
     }
 
-    /// Offers each event that may be sent now to `start`, until `start` returns false.
+    /// Offers each event that may be sent now to `start`. If `start` returns true, the event counts as in
+    /// flight. If it returns false, the event stays in the schedule, and no further event is offered.
     pub(super) fn dispatch(&mut self, now: Instant, mut start: impl FnMut(Sequence) -> bool) {
         if self.paused_until.is_some_and(|until| now < until) {
             return;
@@ -182,6 +191,8 @@ impl Schedule {
     fn retry_or_give_up(&mut self, sequence: Sequence, unsent: &Unsent, now: Instant) -> Report {
         let failure = &unsent.failure;
         let retry = self.failing.entry(sequence).or_insert_with(|| self.policy.clone());
+        // A request that was resent after a broken connection may count as two attempts. `gives_up` is never
+        // true for a failure that doesn't blame the event, so such a failure is retried without limit.
         let times_sent = if unsent.counts_twice { 2 } else { 1 };
         for _ in 0..times_sent {
             // Each call of `gives_up` counts one attempt.
@@ -197,6 +208,8 @@ impl Schedule {
     /// Pauses the whole stage if a failure that isn't the event's fault suggests an outage, or if the target
     /// has asked for a delay. The stage probes after an outage.
     fn pause_if_needed(&mut self, sequence: Sequence, failure: &Failure, now: Instant) {
+        // Several requests in flight may fail in the same outage. A pause that has already begun isn't
+        // extended for each of them.
         if self.suggests_outage(sequence) && self.paused_until.is_none() {
             self.paused_until = Some(now + self.backoff.next_delay());
             self.is_probing = true;
@@ -207,14 +220,16 @@ impl Schedule {
         }
     }
 
-    /// Whether a failure of this event, which isn't its fault, suggests that the whole target is down.
+    /// Whether this event's failure suggests that the whole target is down. It is called only for failures
+    /// that don't blame the event, and before the failure is recorded in `failing`.
     fn suggests_outage(&self, sequence: Sequence) -> bool {
         let is_first_failure = !self.failing.contains_key(&sequence);
         if is_first_failure {
             return true;
         }
-        // This event has failed before. Other keys may still work if it is the only one that fails, or if
-        // another event has got through, which ends the probing.
+        // This event has failed before, so the target may be refusing only this event. Assume an outage only
+        // if other events are failing too, and the stage is still probing: no request has succeeded since the
+        // pause.
         let are_others_failing = self.failing.len() > 1;
         self.is_probing && are_others_failing
     }

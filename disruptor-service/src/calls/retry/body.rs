@@ -32,9 +32,12 @@ impl<'a> Body<'a> {
         self.bytes
     }
 
-    /// Returns the hash that is stored in the `version` of the call's event. It has only 31 bits, because
-    /// some higher versions are reserved. That is enough, because the hash is only compared between two calls
-    /// with the same id.
+    /// Returns the hash by which a retry of the call is recognized. A body that isn't valid JSON is hashed as
+    /// plain bytes.
+    ///
+    /// The hash is stored in the field `version` of the call's event. It has only 31 bits, because some
+    /// higher values of that field are reserved. 31 bits are enough, because the hash is only compared
+    /// between two calls with the same id.
     pub(crate) fn hash(self) -> u32 {
         let json_hash = if self.is_json { hash_json(self.bytes) } else { None };
         let hash = json_hash.unwrap_or_else(|| XxHash64::oneshot(BYTES_SEED, self.bytes));
@@ -42,8 +45,8 @@ impl<'a> Body<'a> {
     }
 }
 
-/// Returns true if a call with this body would have stored this hash. It tries the body both as JSON and as
-/// plain bytes, because the entry doesn't say which of the two the first call's build used.
+/// Returns true if a retry's `body` matches `hash`, which the log stores for the first call. The body is
+/// hashed both as JSON and as plain bytes, because the log doesn't say which way the first call was hashed.
 pub(super) fn has_hash(body: &[u8], hash: u32) -> bool {
     [true, false].into_iter().any(|is_json| Body::new(body, is_json).hash() == hash)
 }
@@ -63,8 +66,8 @@ fn string_length(text: &[u8]) -> Option<usize> {
 }
 
 /// Hashes a JSON text without regard to whitespace and the order of keys, or returns `None` if it is
-/// malformed. Numbers and strings are hashed by their text, because a parser would round large numbers, and
-/// merge different ones.
+/// malformed. Numbers and strings are hashed by their text. A JSON parser would round large numbers, so two
+/// different numbers could get the same hash.
 fn hash_json(text: &[u8]) -> Option<u64> {
     let mut scanner = Scanner { rest: text, members: Vec::new() };
     let hash = scanner.value(0)?;
@@ -103,6 +106,8 @@ impl<'a> Scanner<'a> {
 
     /// Consumes an object after its opening brace, and returns its hash.
     fn object(&mut self, depth: usize) -> Option<u64> {
+        // `members` is a stack that all open objects share. This object's members begin here, and are removed
+        // again at the end.
         let first_member = self.members.len();
         self.list(b'}', |scanner| {
             let key = scanner.key()?;
@@ -113,8 +118,8 @@ impl<'a> Scanner<'a> {
             scanner.members.push([key, value]);
             Some(())
         })?;
-        // Sort the members, so that their order doesn't matter. The sort is stable, because the order of two
-        // equal keys does matter: the last one wins.
+        // Sort the members by their keys' hashes, so that their order doesn't matter. The sort is stable,
+        // because the order does matter if a key occurs twice: a parser keeps the last value.
         self.members[first_member..].sort_by_key(|[key, _]| *key);
         Some(self.members.drain(first_member..).flatten().fold(XxHash64::oneshot(TOKEN_SEED, b"{"), add))
     }
@@ -168,6 +173,7 @@ impl<'a> Scanner<'a> {
     }
 }
 
+/// Returns a hash of `hash` followed by `part`. The order in which parts are added matters.
 fn add(hash: u64, part: u64) -> u64 {
     XxHash64::oneshot(hash, &part.to_le_bytes())
 }

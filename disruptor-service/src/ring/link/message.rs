@@ -195,14 +195,15 @@ pub(crate) fn read<M: DeserializeOwned>(mut from: impl Read) -> io::Result<(M, V
         if is_whole { Ok(bytes) } else { Err(io::Error::from(io::ErrorKind::UnexpectedEof)) }
     };
     let header = read_bytes(LENGTHS_BYTES as u64)?;
-    // The header is complete, so both lengths are there.
+    // Each `u64()` takes the next length from the header. The header is complete, so neither returns `None`.
     let mut lengths = Fields(&header);
     let json = read_bytes(lengths.u64().unwrap_or(0))?;
     let payload = read_bytes(lengths.u64().unwrap_or(0))?;
     Ok((serde_json::from_slice(&json)?, payload))
 }
 
-/// Takes the JSON and the payload of the first frame, if the frame is complete.
+/// Returns the JSON and the payload of the first frame, and advances `bytes` past that frame. If the frame is
+/// incomplete, returns `None` and leaves `bytes` as it is.
 pub(crate) fn take<'a>(bytes: &mut &'a [u8]) -> Option<(&'a [u8], &'a [u8])> {
     let mut fields = Fields(bytes);
     let json_length = usize::try_from(fields.u64()?).ok()?;

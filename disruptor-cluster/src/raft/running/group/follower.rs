@@ -1,4 +1,8 @@
 //! A replica that doesn't lead: what it shows, and what it asks its leader for.
+//!
+//! The *host* is the application that uses the replicated stream. A *run* lasts from the opening of the
+//! replica's files to their closing, and a *turn* is one round of its loop. `wishes` are an operator's open
+//! requests, each with its deadline.
 
 use std::io;
 use std::sync::Arc;
@@ -49,7 +53,8 @@ struct Contact {
 }
 
 impl Contact {
-    /// Records what the leader has reported. Without a leader, its last known end stays.
+    /// Records what the leader has reported: the end of its events, and whether it can connect to this
+    /// replica. Without a leader, the last known end stays, and nothing counts as a failure to connect.
     fn update(&mut self, leader: &Following) {
         self.leader_end = leader.end().or(self.leader_end);
         let leader_fails_to_connect = leader.view().is_some_and(|view| !view.is_reached);
@@ -70,6 +75,7 @@ fn add_leader(status: &mut Status, leader: Following) {
             status.leader = Some(member.name);
             status.url = Some(url);
         }
+        // A problem that the status already has takes precedence.
         Following::Nobody(reason) => status.problem = status.problem.take().or(reason),
     }
 }
@@ -81,15 +87,21 @@ impl Group {
         let mut following = replica.following.subscribe();
         let mut contact = Contact { asked_at: None, reached_at: Instant::now(), leader_end: None };
         loop {
+            // Give the stream to the host, unless it has it already. A stream that may have uncommitted
+            // events is held back until the replica has a history, which means that it has founded or joined
+            // a Raft log.
             self.offer_stream(run).await;
             if let Some(vote) = replica.leading() {
                 assert!(self.host_has_stream, "a leader has a history, so its host has the stream");
+                // `lead` returns when the leadership ends. `None` means that the replica has never served as
+                // the leader, so it can follow again without reopening its files.
                 match Box::pin(self.lead(run, vote)).await? {
                     Some(next) => return Ok(next),
                     None => continue,
                 }
             }
-            // A standby's stream refuses events by itself, and with the right reason.
+            // Clear any reason for refusing events that was set while this replica led. A standby's stream
+            // refuses events anyway, and with the right reason.
             run.refuse_events(None);
             let leader = following.borrow_and_update().clone();
             let committed = run.store.stream.committed();
@@ -115,9 +127,13 @@ impl Group {
         contact: &mut Contact,
     ) -> io::Result<()> {
         let has_caught_up = leader.end().is_some_and(|end| committed >= end);
+        // Tell the host, once in each run, when the stream has the notes and states that belong to its
+        // events.
         self.report_restored(run, has_caught_up).await;
+        // This also updates the report that the leader gets about this replica.
         let fitness = self.assess(run)?;
 
+        // While an operator's request is open, run the loop at its faster rate.
         if self.wishes.promote.is_some() || self.wishes.leave.is_some() || self.wishes.resolve.is_some() {
             run.hurry();
         }
@@ -131,8 +147,10 @@ impl Group {
         Ok(())
     }
 
-    /// Returns the problem that a follower reports: a conflicting history that prevails over its own, or else
-    /// `own_problem`, or else that the leader can't connect to it.
+    /// Returns the problem that a follower reports, which is the first of these that exists: a prevailing
+    /// rival, `own_problem`, or that the leader can't connect to this replica. A rival is a second,
+    /// conflicting Raft log, here for the cluster's list of pipelines. If it prevails, this side must take no
+    /// events.
     fn worst_problem(
         &self,
         replica: &Replica,
@@ -151,14 +169,16 @@ impl Group {
         has_left || self.wishes.stop.is_some()
     }
 
-    /// Asks the leader to hand over, if an operator wishes that. The leader ignores a request that comes too
-    /// early, so it is repeated.
+    /// Asks the leader to hand over to this replica, if an operator has asked to promote it and the deadline
+    /// hasn't passed. The leader ignores a request that comes too early, so it is repeated every
+    /// `HANDOVER_INTERVAL`.
     fn ask_for_handover(&self, replica: &Replica, asked_at: &mut Option<Instant>) {
         if self.wishes.promote.is_some_and(|until| Instant::now() < until)
             && asked_at.is_none_or(|at| at.elapsed() >= HANDOVER_INTERVAL)
             && let Ok(leader) = replica.leader()
         {
             *asked_at = Some(Instant::now());
+            // `call` queues the request at once. Only the future of the reply is dropped.
             drop(replica.call(&leader, Call::HandOver(replica.id)));
         }
     }
@@ -176,11 +196,14 @@ impl Group {
     /// Publishes the status of a follower, and whether it counts as available.
     fn show_following(&mut self, run: &Run<'_>, leader: Following, ends: Ends, problem: Option<String>) {
         let replica = &run.replica;
+        // This is `Some` only while a snapshot from the leader is being installed.
         let snapshot_end = replica.machine.state().installing;
         let log_end = replica.machine.log.state().events_end();
         let lag = ends.lag(snapshot_end, log_end);
         let epoch = replica.vote().term;
         let mut status = Status { epoch, next: ends.committed, lag, problem, ..Status::default() };
+        // The view is what the leader reports: whether it accepts events, and whether the group has this
+        // replica.
         let view = leader.view();
         add_leader(&mut status, leader);
 
@@ -188,6 +211,8 @@ impl Group {
         let is_voter = replica.members().is_voter(replica.id);
         let is_installing = snapshot_end.is_some();
         let is_available = is_served && is_voter && !is_installing && status.problem.is_none();
+        // The details, such as the voters, are published separately. `None` means no warning of the
+        // follower's own.
         self.show_details(run, None);
         self.publish_status(is_available, |old| *old = status);
     }
