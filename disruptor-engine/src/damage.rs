@@ -1,4 +1,6 @@
 //! What a stream has found to be wrong with its files, and what it has repaired by itself.
+//!
+//! A file is *torn* if a crash has left it half written. Damage is *definite* if no crash can explain it.
 
 use std::path::PathBuf;
 use std::sync::Mutex;
@@ -32,6 +34,7 @@ impl Error {
             Self::Io { action: "read", path, error } if error.raw_os_error() == Some(EIO) => path,
             _ => return None,
         };
+        // Of all `Io` errors, only the failed read above gets here.
         let is_read_error = matches!(self, Self::Io { .. });
         Some(Damage { path: path.to_owned(), message: self.to_string(), may_be_torn: false, is_read_error })
     }
@@ -58,12 +61,14 @@ impl Findings {
     /// merely have torn is replaced.
     pub(crate) fn report(&self, damage: Damage) {
         let mut found = lock(&self.0);
+        // Count every report, so that `conclude` can tell whether one came while a scrub ran.
         found.reports += 1;
         if found.damage.as_ref().is_none_or(|known| known.may_be_torn) {
             found.damage = Some(damage);
         }
     }
 
+    /// Reports the error if its cause is damage, and ignores any other error.
     pub(crate) fn notice(&self, error: &Error) {
         if let Some(damage) = error.damage() {
             self.report(damage);
@@ -74,12 +79,14 @@ impl Findings {
         lock(&self.0).damage.clone()
     }
 
+    /// Returns how often damage was reported. A scrub notes this at its start, and passes it to `conclude`.
     pub(crate) fn reports(&self) -> u64 {
         lock(&self.0).reports
     }
 
-    /// Records the result of a scrub. A scrub that has found nothing clears the known damage, unless there
-    /// was a new report while it ran.
+    /// Records the result of a scrub. Damage that it has found replaces the known damage. A scrub that has
+    /// found nothing clears the known damage, unless there was a new report while it ran: that report may
+    /// concern a file that the scrub had already read.
     pub(crate) fn conclude(&self, reports_at_start: u64, damage: Option<Damage>) {
         let mut found = lock(&self.0);
         if damage.is_some() || found.reports == reports_at_start {
@@ -92,6 +99,7 @@ impl Findings {
         lock(&self.0).damage.take_if(|damage| damage.may_be_torn);
     }
 
+    /// Keeps the description of a repair for `take_repairs`. Drops it if `MAX_REPAIRS` are waiting already.
     pub(crate) fn add_repair(&self, repair: String) {
         let repairs = &mut lock(&self.0).repairs;
         if repairs.len() < MAX_REPAIRS {

@@ -35,6 +35,7 @@ impl DiskSpace {
     pub fn measure(directory: &Path, leave_free: u64) -> Option<Self> {
         let system = rustix::fs::statvfs(directory).ok().filter(|system| system.f_blocks > 0)?;
         let bytes = |blocks: u64| blocks.saturating_mul(system.f_frsize);
+        // On a small disk, the reserve is at most a 32nd of the disk.
         let reserve_bytes = leave_free.min(bytes(system.f_blocks) / 32);
         Some(Self { free_bytes: bytes(system.f_bavail), reserve_bytes })
     }
@@ -107,6 +108,7 @@ impl LimitUse {
     /// Measures every limit that the OS reports. The result is empty if the process can't open a file.
     #[must_use]
     pub fn measure() -> Vec<Self> {
+        // `/proc` has a directory entry for each open file and each thread, and a line for each mapping.
         let entries = |path| fs::read_dir(path).ok().map(Iterator::count);
         let measure = |limit: Limit| {
             let used = match limit {
@@ -128,9 +130,11 @@ impl LimitUse {
 /// here. The advice is for people, so no decision may depend on it.
 #[must_use]
 pub fn advice_for(message: &str) -> Option<String> {
+    // Whether the message contains the OS's text for this error number.
     let has = |errno| message.contains(&io::Error::from_raw_os_error(errno).to_string());
     let threads = Limit::Threads.advice();
     let mappings = Limit::Mappings.advice();
+    // A socket's timeout is `EAGAIN` too, so that error counts only if the message mentions a thread.
     if has(EMFILE) {
         Some(format!("the process has reached its limit of open files: {}", Limit::Files.advice()))
     } else if has(ENFILE) {
@@ -150,6 +154,7 @@ pub fn advice_for(message: &str) -> Option<String> {
 #[must_use]
 pub fn explain(error: &dyn Display) -> String {
     let message = error.to_string();
+    // The message has the advice already if it has passed through this function before.
     match advice_for(&message) {
         Some(advice) if !message.contains(&advice) => format!("{message}; {advice}"),
         _ => message,

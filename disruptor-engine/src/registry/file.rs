@@ -18,7 +18,8 @@ pub(super) struct LazyFile {
 }
 
 impl LazyFile {
-    /// Creates the file if it doesn't exist, and returns its contents.
+    /// Creates the file if it doesn't exist, and returns its contents. The returned `LazyFile` is closed
+    /// until its first write.
     pub(super) fn read(path: &Path) -> Result<(Self, Vec<u8>), Error> {
         let bytes = files::read_all(&files::open_or_create(path)?, path)?;
         Ok((Self { path: path.to_owned(), file: None, is_dirty: false, is_in_doubt: false }, bytes))
@@ -36,6 +37,7 @@ impl LazyFile {
     /// Syncs the file if something was written since the last sync. After a failure, the caller must write
     /// its data again, because the OS may have dropped it, and a second sync wouldn't report that.
     pub(super) fn sync(&mut self) -> Result<(), Error> {
+        // A closed file has nothing to sync, because `close` keeps a file with unsynced writes open.
         let Some(file) = &self.file else { return Ok(()) };
         if !self.is_dirty {
             return Ok(());
@@ -44,8 +46,9 @@ impl LazyFile {
         files::sync(file, &self.path)
     }
 
-    /// Replaces the file atomically and durably. A failure leaves it as it was, or else
-    /// [in doubt](Self::is_in_doubt).
+    /// Replaces the file atomically and durably, by renaming a new file over it. A failure before the rename
+    /// leaves the file as it was. After any other failure, the file is [in doubt](Self::is_in_doubt): a power
+    /// failure may leave the old or the new contents.
     pub(super) fn replace(&mut self, contents: &[u8]) -> Result<(), Error> {
         let old_inode = self.inode();
         if let Err(error) = files::replace(&self.path, contents) {
@@ -78,8 +81,8 @@ impl LazyFile {
         self.is_in_doubt
     }
 
-    /// Closes the file unless it has unsynced writes. A sync through a new descriptor could miss a write
-    /// error.
+    /// Closes the file unless it has unsynced writes. Those must be synced through this descriptor, because a
+    /// sync through a new one could miss a write error.
     pub(super) fn close(&mut self) {
         if !self.is_dirty {
             self.file = None;

@@ -1,4 +1,6 @@
 //! Waits for room in a stream's queue, and for the sync of events that linger.
+//!
+//! An event *lingers* if its publisher has let its sync wait, so that it shares a sync with later events.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -12,8 +14,8 @@ use futures_timer::Delay;
 
 use super::{State, Stream, StreamCore};
 
-/// How long a publisher waits if no sync is under way. It then waits for memory or for a stream to wake, and
-/// neither sends a signal.
+/// How long a publisher waits before it tries again, if no sync is under way. The publisher is then waiting
+/// for memory, or for an idle stream to wake, and neither sends a signal.
 const IDLE_RETRY_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Set once any event of a stream has lingered. Until then, waiters needn't take a lock to end a linger.
@@ -25,6 +27,7 @@ impl MayLinger {
     /// cleared.
     #[inline]
     pub(super) fn set(&self) {
+        // Check first, so that only the first of many publishes writes to the shared flag.
         if !self.get() {
             // Relaxed: a thread that still sees `false` doesn't hurry the sync, so it merely waits longer.
             self.0.store(true, Ordering::Relaxed);
@@ -55,16 +58,18 @@ impl Future for Room {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
+        // `changed` is ready if the stream has signalled anything since this future was created.
         if Pin::new(&mut self.changed).poll(context).is_ready() {
             return Poll::Ready(());
         }
         // Events that linger keep their room in the queue until they are synced, so sync them now.
         self.core.hurry();
-        // The end of a sync wakes `changed`, so no timer is needed.
+        // If the queue has unsynced events, the end of their sync wakes `changed`, so no timer is needed.
         let is_syncing = matches!(&*self.core.state(), State::Open(queue) if queue.is_busy());
         if is_syncing {
             return Poll::Pending;
         }
+        // Otherwise no signal may come, so let the publisher try again after a short delay.
         Pin::new(self.delay.get_or_insert_with(|| Delay::new(IDLE_RETRY_INTERVAL))).poll(context)
     }
 }
@@ -92,7 +97,8 @@ impl Stream {
     /// wait. The future completes once they are on the disk, or the journal has failed.
     pub fn flush(&self) -> impl Future<Output = ()> + Send + use<> {
         self.core.hurry();
-        // If no event has ever lingered, there is nothing to wait for.
+        // Take the next sequence now, so that the future doesn't wait for events that are published later. If
+        // no event has ever lingered, there is nothing to wait for.
         let synced = if self.core.may_linger.get() {
             Some(wait_until_synced(Arc::clone(&self.core), self.next_sequence()))
         } else {

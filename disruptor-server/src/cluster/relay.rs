@@ -26,9 +26,12 @@ impl Cluster {
     /// `request` still begins with the byte that names its kind. An error has its text, and whether it is
     /// permanent.
     pub(super) fn publish_relayed(&self, request: &[u8]) -> Response {
+        // A temporary error makes the sending stage try again. That includes an unreadable request and an
+        // unknown pipeline.
         let temporary = |reason: String| (reason, false);
         let unknown = "the leader can't read the request; run the same version on both servers";
         let (name, events) = decode(request).ok_or_else(|| temporary(unknown.to_owned()))?;
+        // An inlet is a handle for publishing to a pipeline. Its `publish` waits for the commit.
         let mut inlet = self.pipelines.kinds().inlet(name).map_err(temporary)?;
         let published = inlet.publish(events.iter().map(Delivery::message));
         published.map_err(|error| (error.to_string(), error.is_lasting()))
@@ -43,6 +46,8 @@ impl Relay for Weak<Cluster> {
 
     fn publish(&self, pipeline: &str, events: &[Delivery]) -> Result<Sequence, InletError> {
         let cluster = self.upgrade().ok_or_else(|| temporary_error("the server is stopping".to_owned()))?;
+        // This is also `None` if the status still names this server as the leader, as while it reopens its
+        // replica.
         let Some(leader) = cluster.other_leader(pipeline) else {
             return Err(temporary_error("no server leads it now".to_owned()));
         };
@@ -58,6 +63,7 @@ impl Relay for Weak<Cluster> {
 /// Sends one request to the pipeline's leader, and returns the sequence of the request's last event.
 fn send(cluster: &Cluster, leader: &str, request: Vec<u8>) -> Result<Sequence, InletError> {
     let result = cluster.backend().request(leader, request, TIMEOUT);
+    // `None` means that no server with this name serves requests.
     let Some(bytes) = result.map_err(|error| temporary_error(error.to_string()))? else {
         let reason = format!("its leader `{leader}` is down, or has an older version that must be upgraded");
         return Err(temporary_error(reason));
@@ -75,8 +81,8 @@ fn temporary_error(reason: String) -> InletError {
     InletError::Remote { reason, is_lasting: false }
 }
 
-/// Splits events into requests of at most `max_bytes`. An event larger than that is sent in a separate
-/// request.
+/// Encodes events as requests of at most `max_bytes`, each of which begins with `RELAY` and the pipeline's
+/// name. An event that is too large for that limit gets a request of its own, which exceeds the limit.
 fn requests(pipeline: &str, events: &[Delivery], max_bytes: usize) -> Vec<Vec<u8>> {
     let mut requests: Vec<Vec<u8>> = Vec::new();
     for event in events {

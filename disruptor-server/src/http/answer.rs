@@ -36,10 +36,13 @@ where
     let line_to_log = if app.logs() { Some(logged_line(&request)) } else { None };
     let span = traces::request_span(&request);
     let (caller, client_to_admit) = identify(app, client, &request);
+    // A ticket in the query string becomes an `Authorization` header, so the steps below treat it like a
+    // token.
     guard::move_ticket_to_header(&mut request);
     let mut amendments = Amendments::of(&request);
 
-    // Decide who responds: the guard with a rejection, the leader, or `route`.
+    // Decide who responds: the guard with a rejection, the leader, or `route` if there is no detour.
+    // `guard::check` stores the request's token in `access`, even if it rejects the request.
     let mut access = Access { grant: None };
     let checked = guard::check(app, client_to_admit, &request, started, &mut access);
     let detour = match checked {
@@ -77,7 +80,8 @@ where
     traces::end_with(span, response)
 }
 
-/// Returns whom a request is from, and the client that the guard has to admit, if any.
+/// Returns whom a request is from, and the client that the guard must admit under its limits. The latter is
+/// `None` for a request that another server of the cluster has forwarded.
 #[inline]
 fn identify<'c, B>(app: &Shared, client: &'c Client, request: &Request<B>) -> (Caller, Option<&'c Client>) {
     match forward::forwarded_for(request.headers()) {
@@ -88,8 +92,8 @@ fn identify<'c, B>(app: &Shared, client: &'c Client, request: &Request<B>) -> (C
     }
 }
 
-/// Whether the response may be so large that it has to count against the memory budget. That is so for reads
-/// and for forwarded pulls.
+/// Whether the response may be so large that it has to count against the memory budget. That is so for safe
+/// methods such as `GET`, and for a pull from a consumer group that is forwarded to the leader.
 #[inline]
 fn may_get_large_response<B>(request: &Request<B>, is_forwarded: bool) -> bool {
     request.method().is_safe() || (is_forwarded && forward::is_pull(request.uri()))
@@ -117,6 +121,7 @@ async fn forward_to<B: Into<Body>>(
 
 /// Returns the response to a request that the guard has rejected.
 fn rejection(failure: ApiError, path: &str) -> Response {
+    // HTTP requires a 405 to list the path's methods in `Allow`.
     if failure.has_code(Code::MethodNotAllowed) {
         let allow = guard::allowed_methods(path).map(|methods| [(ALLOW, methods)]);
         return (allow, failure).into_response();
@@ -128,7 +133,8 @@ fn logged_line<B>(request: &Request<B>) -> String {
     format!("{} {}", request.method(), request.uri().path().escape_debug())
 }
 
-/// Returns the end user or the token's holder, as the log names them.
+/// Returns the name for the log: the end user's if the request has one, or else that of the token's holder.
+/// Returns `-` if the request has no known token.
 fn logged_name(access: &Access) -> &str {
     let Some(grant) = &access.grant else { return "-" };
     match &grant.user {
@@ -140,9 +146,13 @@ fn logged_name(access: &Access) -> &str {
 /// What a request's head changes in its response. It is noted beforehand, because the handler takes the
 /// request.
 struct Amendments {
+    /// The request's preconditions, such as `If-None-Match`.
     conditions: Option<Box<Conditions>>,
+    /// The guard's warnings about parts of the request that have no effect.
     warnings: Vec<HeaderValue>,
+    /// Whether the server doesn't support the request's `Content-Encoding`.
     has_unknown_coding: bool,
+    /// Whether the request asks for a WebSocket version that the server doesn't speak.
     has_other_version: bool,
 }
 

@@ -65,7 +65,8 @@ impl ApiError {
         Self::new(StatusCode::SERVICE_UNAVAILABLE, detail).retry(Duration::from_secs(1))
     }
 
-    /// Creates one failure from several problems. It joins their texts, and has the help of the first.
+    /// Creates one failure from the problems that were found with a pipeline's definition, or in applying it.
+    /// The failure joins their texts, has the help of the first, and also lists them all.
     pub(crate) fn problems(status: StatusCode, mut problems: Vec<Problem>) -> Self {
         let detail = problems.iter().map(|problem| problem.text.as_str()).collect::<Vec<_>>().join("; ");
         let help = problems.first().and_then(|problem| problem.help.clone());
@@ -139,7 +140,8 @@ impl ApiError {
         Self::new(StatusCode::GATEWAY_TIMEOUT, self.0.detail).code(Code::OutcomeUnknown)
     }
 
-    /// Adds the number of events that the request stored before it failed.
+    /// Adds `events` to the number of events that the request stored before it failed. The response has no
+    /// such number if there were none.
     pub(crate) fn stored_before(mut self, events: u64) -> Self {
         if events > 0 {
             *self.0.stored.get_or_insert(0) += events;
@@ -160,6 +162,7 @@ impl IntoResponse for ApiError {
         let headers = response.headers_mut();
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/problem+json"));
         if let Some(retry) = self.0.retry_after {
+            // The header takes whole seconds, so round up.
             headers.insert(RETRY_AFTER, HeaderValue::from(retry.as_millis().div_ceil(1000) as u64));
         }
         if status == StatusCode::UNAUTHORIZED {
@@ -167,7 +170,8 @@ impl IntoResponse for ApiError {
             headers.insert(axum::http::header::WWW_AUTHENTICATE, realm);
         }
         if self.has_code(Code::PipelineNotFound) {
-            // `answer` adds the pipelines that the caller may see.
+            // Attach the error to the response. `answer`, which knows the caller's token, then builds the
+            // response again, with the names of the pipelines that the caller may see.
             response.extensions_mut().insert(self);
         }
         response
@@ -254,7 +258,8 @@ fn key_expired(last: Sequence, is_complete: bool) -> ApiError {
     ApiError::new(StatusCode::UNPROCESSABLE_ENTITY, detail).code(Code::IdempotencyKeyExpired).help(help)
 }
 
-/// The error for a condition that doesn't hold. `actual` is the last event that the condition concerns.
+/// The error for a conditional append whose condition doesn't hold. `actual` is the last event of the key or
+/// the pipeline that the condition concerns. The response has -1 if there is no such event.
 fn conflict(actual: Option<Sequence>) -> ApiError {
     let found = actual.map_or("there is no event".to_owned(), |it| format!("the last event is {it}"));
     let detail = format!("the condition doesn't hold, because {found}");
@@ -263,6 +268,9 @@ fn conflict(actual: Option<Sequence>) -> ApiError {
     failure.help("read the new events, and then publish with the sequence of the last event")
 }
 
+/// The error for a conditional append whose key has no event from `first` on. Retention has removed the
+/// earlier events, so it is unknown whether the key had any. This is the events' key, and not an idempotency
+/// key.
 fn history_removed(first: Sequence) -> ApiError {
     let detail = format!(
         "the condition can't be checked, because the key has no retained event, and retention has removed \

@@ -51,8 +51,8 @@ fn limit_of_line(root: &Path, line: &str) -> Option<u64> {
 
 /// Returns the lowest limit in these `files` of a group and of its parents, whose limits apply too.
 fn lowest_limit(mount: &Path, group: &str, files: &[&str]) -> Option<u64> {
-    // In a container, the process's own group may be mounted at a different path than `group`, so missing
-    // directories are skipped.
+    // In a container, `group` may be a path of the host, such as `/docker/1234`, while the group's files are
+    // directly in `mount`. So missing directories are skipped, and the last ancestor is `mount` itself.
     let directories = Path::new(group.trim_start_matches('/')).ancestors().map(|path| mount.join(path));
     let paths = directories.flat_map(|directory| files.iter().map(move |file| directory.join(file)));
     paths.filter_map(|path| read_limit(&path)).min()

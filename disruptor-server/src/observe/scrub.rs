@@ -1,7 +1,10 @@
 //! Reads every pipeline's files slowly in the background, and keeps count of damage and repairs.
 //!
-//! The pipelines take turns. A replica that is found damaged repairs itself; this module only looks,
-//! and has pipelines opened again that a failing disk has kept closed.
+//! The pipelines take turns. A *pass* reads all files of one pipeline, and compares its events with another
+//! replica. The cluster's list of pipelines is a stream too, and is treated as a pipeline named `CLUSTER`.
+//!
+//! A replica that is found damaged repairs itself. This module only looks, and retries opening the pipelines
+//! that a failing disk has kept closed.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -39,7 +42,7 @@ const REPLICA_POLL_INTERVAL: Duration = Duration::from_millis(10);
 pub(super) struct Record {
     /// When the last pass began that found nothing.
     pub(super) checked_at: Option<SystemTime>,
-    /// When the last pass began, unless another must follow soon.
+    /// When the last pass began. The next one is due an interval later, or at once if this is `None`.
     rests_since: Option<Instant>,
     pub(super) read_bytes: u64,
     pub(super) uncompared_events: u64,
@@ -70,6 +73,7 @@ impl Record {
         self.count_failure(&error.to_string());
     }
 
+    /// Counts a failed pass. From `MAX_FAILED_PASSES` in a row on, the error is reported as damage.
     fn count_failure(&mut self, error: &str) {
         self.failures += 1;
         if self.failures >= MAX_FAILED_PASSES {
@@ -82,7 +86,7 @@ impl Record {
     fn add_repairs(&mut self, count: u64, last: String) {
         self.repairs += count;
         self.last_repair = Some((SystemTime::now(), last));
-        // Where one block was bad, others often are too.
+        // Make the next pass due at once, because where one block was bad, others often are too.
         self.rests_since = None;
     }
 
@@ -113,12 +117,13 @@ impl Record {
     /// and `last` describes its latest repair.
     fn add_replica_repairs(&mut self, name: &str, total: u64, last: Option<String>) {
         let earlier_total = std::mem::replace(&mut self.replica_repairs, total);
-        // The replica's count begins again with each change of the definition.
+        // The replica's count begins again at 0 with each change of the pipeline's definition. So a lower
+        // total means that all its repairs are new.
         let added = if total < earlier_total { total } else { total - earlier_total };
         if added > 0
             && let Some(repair) = last
         {
-            // A pipeline's replica has logged it already.
+            // Log only a repair of the cluster's list. A pipeline's replica has logged its repair already.
             if name == CLUSTER {
                 log(format_args!("{}: {repair}", subject(name)));
             }
@@ -126,12 +131,15 @@ impl Record {
         }
     }
 
-    /// Records the result of a pass that has read the whole stream.
+    /// Records the result of a pass that has read the whole stream, and decides when the next one is due.
+    /// `other_files` is the result for the files beside the stream, such as the definition and Raft's files.
     fn add_pass(&mut self, pass: Pass, other_files: OtherFiles) {
+        // Any other result ends a series of failed passes. `Unreadable` is counted below as one more.
         if !matches!(other_files, OtherFiles::Unreadable(_)) {
             self.failures = 0;
         }
         self.add_comparison(pass.difference, pass.uncompared_events);
+        // The next pass is due at once if the replicas differ, or if the other files couldn't be checked.
         let is_incomplete = matches!(other_files, OtherFiles::Unchecked | OtherFiles::Unreadable(_));
         let needs_early_pass = self.difference.is_some() || is_incomplete;
         self.rests_since = if needs_early_pass { None } else { Some(pass.began) };
@@ -160,6 +168,7 @@ impl Record {
 
     /// Whether it is time for another pass, if passes are normally `interval` apart.
     fn is_due(&self, interval: Duration) -> bool {
+        // A damaged pipeline is read again at once, so that the report ends soon after a repair.
         if self.damage.is_some() {
             return true;
         }
@@ -283,7 +292,8 @@ impl Observer {
     pub(super) fn collect_damage(&self) {
         let found = self.ask_streams_and_replicas();
         let mut records = lock(&self.scrubs.records);
-        // A replica keeps its record, because it is missing from `found` for a moment while it is reopened.
+        // Drop the records of pipelines that are gone. A replicated pipeline keeps its record as long as the
+        // cluster has it, because it is missing from `found` for a moment while it is reopened.
         records.retain(|name, _| {
             found.contains_key(name) || self.cluster.as_ref().is_some_and(|it| it.has(name))
         });
@@ -329,6 +339,8 @@ impl Observer {
             if let Err(Stopped) = self.run_due_passes(options, stopped) {
                 return;
             }
+            // Look for due pipelines at least every `POLL_INTERVAL`, so that a new or damaged one needn't
+            // wait for the whole interval. The lower bound keeps a tiny interval from making this loop spin.
             delay = options.interval.0.clamp(REOPEN_POLL_INTERVAL, POLL_INTERVAL);
         }
     }
@@ -349,6 +361,8 @@ impl Observer {
         let pass = Pass::begin();
         let Some(mut scrub) = self.begin_pass(name) else { return Ok(()) };
         let Some(pass) = self.read_whole_stream(name, pass, &mut scrub, stopped)? else { return Ok(()) };
+        // Two kinds of files are beside the stream: the pipeline's own, which are checked here, and those of
+        // its Raft replica, which `begin_pass` has told the replica to check.
         let mut other_files = self.check_other_files(name);
         if matches!(other_files, OtherFiles::Intact) {
             other_files = self.wait_for_replica(name, pass.began, stopped)?;
@@ -368,7 +382,8 @@ impl Observer {
     ) -> Result<Option<Pass>, Stopped> {
         let mut comparison = self.cluster.as_deref().map(|cluster| Comparison::new(cluster, name));
         loop {
-            // Only replicas of the same leader must agree, so note the leader's epoch before reading.
+            // Only replicas of the same leader must agree. So note the leader's epoch before reading, and
+            // `compare` gives no verdict if it has changed by then.
             let epoch = comparison.as_ref().and_then(Comparison::epoch);
             match scrub.step() {
                 Ok(Some(scrubbed)) => {
@@ -464,7 +479,7 @@ impl Observer {
     }
 
     /// Waits until the pipeline's Raft replica, if it has one, has found its own files intact in a check that
-    /// began at `since` or later. Gives up after [`REPLICA_TIMEOUT`].
+    /// began at `since` or later. After [`REPLICA_TIMEOUT`], it returns `Unchecked` or `Unreadable` instead.
     fn wait_for_replica(
         &self,
         name: &str,
@@ -473,7 +488,9 @@ impl Observer {
     ) -> Result<OtherFiles, Stopped> {
         let mut files = self.files_of_replica(name, since);
         if !matches!(files, OtherFiles::Intact) {
-            // A busy or restarted replica drops the request, so repeat it. The stream needs no second reading.
+            // `begin_pass` has asked the replica to check its files, but a busy or restarted replica drops
+            // that request. So call it again. The returned scrub is dropped, because the stream needs no
+            // second reading.
             drop(self.begin_pass(name));
         }
         let deadline = Instant::now() + REPLICA_TIMEOUT;
@@ -484,7 +501,9 @@ impl Observer {
         Ok(files)
     }
 
-    /// Returns what the pipeline's Raft replica has found out about its own files at `since` or later.
+    /// Returns `Intact` if the pipeline's Raft replica has found its own files intact in a check that began
+    /// at `since` or later, or if there is no such replica. Otherwise returns `Unreadable` if its last check
+    /// has failed, and `Unchecked` if not.
     fn files_of_replica(&self, name: &str, since: Instant) -> OtherFiles {
         let Some(cluster) = self.cluster.as_deref().filter(|it| it.is_raft()) else {
             return OtherFiles::Intact;
@@ -497,13 +516,15 @@ impl Observer {
         replica.scrub_failure.map_or(OtherFiles::Unchecked, OtherFiles::Unreadable)
     }
 
-    /// Checks the files of a pipeline that aren't part of its stream.
+    /// Checks the files of a pipeline that aren't part of its stream: its definition, and its inputs'
+    /// positions. A damaged definition is rewritten, which counts as a repair.
     fn check_other_files(&self, name: &str) -> OtherFiles {
         // The cluster's list has no such files.
         if name == CLUSTER {
             return OtherFiles::Intact;
         }
-        // Without the lock, a repair could rewrite a definition that was just changed or deleted.
+        // Keep pipelines from being changed meanwhile, or a repair could rewrite a definition that was just
+        // changed or deleted. If a change is under way, leave the check to the next pass.
         let Some(_one_at_a_time) = self.pipelines.try_lock_changes() else { return OtherFiles::Unchecked };
         let Some(hosted) = self.pipelines.get(name) else { return OtherFiles::Unchecked };
         match hosted.pipeline.scrub() {

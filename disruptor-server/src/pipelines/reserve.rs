@@ -20,6 +20,7 @@ pub(crate) fn adjust_reserve(directory: &Path) {
     let free_bytes = bytes(system.f_bavail);
     let disk_bytes = bytes(system.f_blocks);
     let reserve_bytes = MAX_RESERVE_BYTES.min(disk_bytes / 64);
+    // The two limits are far apart, so that removing the file doesn't make the next call create it again.
     let is_nearly_full = free_bytes < reserve_bytes / 4;
     let has_plenty_of_room = free_bytes >= 4 * reserve_bytes;
     let path = directory.join(FILE);

@@ -25,7 +25,9 @@ pub(crate) struct ReplicaState {
     is_clustered: AtomicBool,
     /// Set if the service's log is configured to be replicated.
     needs_replication: AtomicBool,
+    /// Set while the open log is still local, although it is configured to be replicated.
     is_unconverted: AtomicBool,
+    /// Set while the cluster lets the stages of the outputs pipeline run on this server.
     runs_stages: AtomicBool,
     /// Set while an operator is forcing this replica to become the leader despite a divergence.
     is_overruled: AtomicBool,
@@ -91,8 +93,8 @@ impl ReplicaState {
         self.is_overruled.load(Ordering::Relaxed)
     }
 
-    /// Reports the replica as ready to lead while `call` runs, so that an operator can make a diverged
-    /// replica the leader.
+    /// Sets `is_overruled` while `call` runs. With that flag, `readiness` reports the replica as ready to
+    /// lead, so that an operator can make a diverged replica the leader.
     pub(crate) fn overrule<T>(&self, call: impl FnOnce() -> T) -> T {
         self.is_overruled.store(true, Ordering::Relaxed);
         let result = call();

@@ -15,10 +15,13 @@ pub(crate) struct Replied {
     pub(crate) sequence: Sequence,
     /// The body of an HTTP response.
     pub(crate) text: Vec<u8>,
+    /// Where the service's reply is within `text`.
     value: Range<usize>,
 }
 
 impl Replied {
+    /// Builds the body `{"sequence":N,"reply":VALUE}`, with a newline at its end. `show` appends `VALUE`, the
+    /// JSON of the service's reply.
     pub(super) fn new(
         sequence: Sequence,
         show: impl FnOnce(&mut Vec<u8>) -> serde_json::Result<()>,

@@ -23,10 +23,14 @@ impl<'a> Kind<'a> for Filter<'a> {
     }
 
     fn check(&self, check: &mut Check<'_>) {
+        // Compile the jq program, which `build` later gets as `context.pure`. The empty pointer reports
+        // errors at the stage's definition as a whole.
         check.pure = check.filter("", self.text, self.is_map);
     }
 
     fn build(&self, context: &Context<'_>) -> Recipe {
+        // A `View` runs a list of filters and maps. Here the list has only the program that `check` has
+        // compiled.
         let view = View::new(context.pure.cloned().into_iter().collect());
         Recipe::new(move || Ok(Pure { view: view.clone() }))
     }
@@ -48,6 +52,7 @@ impl<'a> Kind<'a> for Filter<'a> {
     }
 }
 
+/// The handler of a filter or a map.
 struct Pure {
     /// A view that contains only this stage.
     view: View,
@@ -67,12 +72,16 @@ impl Handler for Pure {
     }
 
     fn take(&mut self, event: &Event<'_>) -> Result<Taken, Failure> {
+        // Run the jq program. A map's output isn't needed here, because downstream stages and readers compute
+        // it again.
         let passage = self.view.pass(event);
         self.view.free_large_result();
         match passage {
             Passage::Passed => Ok(Taken::Passed),
             Passage::Stopped(_) => Ok(Taken::Filtered),
+            // `Failure::Event` makes the event a dead letter at once.
             Passage::Failed(_, reason) | Passage::TooLarge(_, reason) => Err(Failure::Event(reason)),
+            // The evaluation was told to stop before it had a result. The event is delivered again.
             Passage::Interrupted => Ok(Taken::Deferred),
         }
     }

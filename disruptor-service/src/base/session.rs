@@ -68,6 +68,8 @@ pub enum CloseReason {
 }
 
 impl CloseReason {
+    /// Returns the reason with this discriminant, which is how the log stores it. The array must be in the
+    /// order of the discriminants.
     pub(crate) fn from_code(code: u32) -> Option<Self> {
         [Self::Left, Self::Expired, Self::Overflow, Self::Lost].get(code as usize).copied()
     }

@@ -1,4 +1,9 @@
 //! The records in flight: when another may be sent, and what JetStream's response to it changes.
+//!
+//! A *record* is one message in the replicated log, which JetStream stores. It is *in flight* until JetStream
+//! responds, and *lost* if it may not have reached the log. The *checkpoint* says how far the log is known to
+//! go. A *term* names the leader and its voters. Each record has an *epoch*, which the leader raises whenever
+//! it resends records or changes the voters. Replicas ignore records from the wrong epoch.
 
 use std::collections::VecDeque;
 
@@ -26,6 +31,7 @@ impl Leading<'_> {
     /// after a lost record, or while the first record of an epoch or a handover record is in flight.
     pub(super) fn has_room(&self) -> bool {
         let last = self.flights.back().map(|flight| &flight.content);
+        // While replication exceeds its share of the memory budget, send one record at a time.
         let max_records = if self.is_over_budget { 1 } else { MAX_IN_FLIGHT_RECORDS };
         !self.is_lost
             && self.bytes < MAX_IN_FLIGHT_BYTES
@@ -38,14 +44,18 @@ impl Leading<'_> {
         MAX_RECORD_BYTES.min(self.max_message_bytes() / 2)
     }
 
-    /// Sends a record. If a term is given, the record starts the next epoch.
+    /// Sends a record, and adds it to the records in flight, without waiting for JetStream's response. If the
+    /// sending fails, the record counts as lost. If a term is given, the record starts the next epoch.
     pub(super) async fn send(&mut self, message: Bytes, content: Content, term: Option<&Term>) {
         let bytes = message.len();
         let epoch = self.checkpoint.epoch() + u64::from(term.is_some());
+        // The stamp becomes the record's NATS headers. Its checksum continues that of the previous record.
+        // With `quorum`, it also tells the standbys which events are committed.
         let commit = Commit { next: self.stream.committed(), has_majority: self.has_majority };
         let stamp = Stamp::new(&message, epoch, self.sent.checksum, term)
             .of_generation(self.term.ballot.generation)
             .with_commit(self.node.is_quorum().then_some(commit));
+        // JetStream accepts the record only if the log's last record has the number `self.sent.number`.
         match self.log.append(message, &stamp, self.sent.number).await {
             Ok(response) => {
                 self.sent = Mark { number: self.sent.number + 1, checksum: stamp.checksum() };
@@ -54,6 +64,8 @@ impl Leading<'_> {
                 self.flights.push_back(Flight { response, number: self.sent.number, bytes, stamp, content });
             }
             Err(error) => {
+                // An update of the consumers was taken from the backlog of unsent updates. Put it back, so
+                // that it is sent again.
                 if let Some(update) = content.into_update() {
                     let size = self.record_size();
                     self.backlog.put_back(update, size);
@@ -77,8 +89,10 @@ impl Leading<'_> {
         &mut self,
         response: Result<PublishAck, PublishError>,
     ) -> Option<Next> {
+        // The leader writes a handover record as its last one, when it steps down.
         let is_handover = matches!(self.flights.front(), Some(Flight { content: Content::Handover, .. }));
         match response {
+            // `checkpoint.log` is the number of the last record that JetStream has stored.
             Ok(accepted) if accepted.sequence == self.checkpoint.log + 1 => self.finish_oldest_flight(),
             Ok(_) => self.is_lost = true,
             Err(error) => self.mark_lost(&Error::nats("write to the log", error)),
@@ -88,7 +102,8 @@ impl Leading<'_> {
             self.beat_at(self.sent).await;
             return Some(self.after_end());
         }
-        // The commit depends on the standbys' acks, so notify them now instead of at the next tick.
+        // With `quorum`, events are committed only once standbys have acknowledged them. So send the standbys
+        // a heartbeat that announces the log's last record now, instead of at the next tick.
         if self.node.is_quorum() && self.term.voters.len() > 1 {
             self.beat().await;
         }
@@ -98,6 +113,7 @@ impl Leading<'_> {
     /// Removes the oldest record in flight, which JetStream has stored, and advances the checkpoint past it
     /// unless it is the handover record.
     fn finish_oldest_flight(&mut self) {
+        // `contact` is when JetStream last responded.
         self.contact = Instant::now();
         self.last_error = None;
         let Flight { number, bytes, stamp, content, .. } = self.flights.pop_front().expect("it was answered");
@@ -107,15 +123,17 @@ impl Leading<'_> {
                 self.checkpoint.log = number;
                 self.checkpoint.checksum = stamp.checksum();
                 self.checkpoint.next = end;
+                // The delay before a new epoch grows only while no events reach the log.
                 self.backoff.reset();
             }
+            // This is one chunk of a large record of events, so `next`, the end of the log's events, stays.
             Content::EventPart => {
                 self.checkpoint.log = number;
                 self.checkpoint.checksum = stamp.checksum();
             }
             Content::Consumers(record) | Content::Epoch(record) => self.advance_past(&record, &stamp),
-            // After becoming a standby, this node rereads the handover record, which tells it not to take the
-            // lead again.
+            // The checkpoint stays before the handover record, so this node reads it again as a standby. The
+            // record then tells it not to take the lead again.
             Content::Handover => {}
         }
     }
@@ -127,6 +145,7 @@ impl Leading<'_> {
         if let Some(term) = stamp.term().filter(|term| term.voters != self.term.voters) {
             assert!(term.voters.len().abs_diff(self.term.voters.len()) <= 1, "voters change one at a time");
             self.term = term;
+            // Remember which record names the new voters, until a majority has stored it.
             self.voters_record = Some(self.checkpoint.log);
             self.next_voters = None;
             // Store the new voters before committing anything more. After a restart, the node must know which
@@ -136,7 +155,8 @@ impl Leading<'_> {
     }
 }
 
-/// Waits for JetStream's response to the oldest record in flight.
+/// Waits for JetStream's response to the oldest record in flight, and leaves that record in `flights`. Never
+/// completes if no record is in flight.
 pub(super) async fn first_response(flights: &mut VecDeque<Flight>) -> Result<PublishAck, PublishError> {
     match flights.front_mut() {
         Some(flight) => flight.response.as_mut().await,

@@ -1,4 +1,7 @@
 //! What a damaged replica needs, and whether the others can do without its vote.
+//!
+//! A `History` is the id of a Raft log, and not a list of events. Replicas with different histories never
+//! exchange votes or entries. A `Standing` is what a replica reports about itself.
 
 use std::ops::Range;
 
@@ -13,17 +16,22 @@ use crate::replication::repair::Part;
 /// The gap in a journal.
 pub(crate) struct Lost {
     pub(crate) events: Range<Sequence>,
+    /// Whether nothing intact follows the gap.
     pub(crate) is_at_end: bool,
 }
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Need {
-    /// The disk has failed only for a while.
+    /// No repair, because the disk has failed only for a while.
     Nothing,
+    /// Cut the journal off at its gap. Raft's log then brings the events back.
     Cut,
-    /// The events or dead letters below this sequence.
+    /// Fill the gap with another replica's events or dead letters, up to this sequence.
     Patch(Sequence),
+    /// Copy the files of the consumer with this name from another replica.
     Files(String),
+    /// No copy can repair the part. The replica must give up the damaged data, and its vote until it has
+    /// caught up.
     LastResort,
 }
 
@@ -43,7 +51,8 @@ pub(crate) fn decide(part: &Part, lost: Option<Lost>, checkpoint: &Checkpoint) -
 /// Returns what would repair a gap in the journal of events: cutting the journal off at the gap if Raft's log
 /// can bring those events back, and otherwise filling the gap.
 fn need_for_events(lost: &Lost, checkpoint: &Checkpoint) -> Need {
-    // If no entry was applied yet, the stream may have events that were never in the log, so don't cut.
+    // Before the first entry is applied, the stream may have events that were never in the log, such as those
+    // from before it was replicated. The log couldn't bring them back, so don't cut.
     if checkpoint.applied.last.is_none() {
         return Need::Patch(lost.events.end);
     }
@@ -63,21 +72,23 @@ fn need_for_events(lost: &Lost, checkpoint: &Checkpoint) -> Need {
 fn need_for_dead_letters(lost: &Lost) -> Need {
     let has_lost_last_letters = lost.is_at_end && !lost.events.is_empty();
     if has_lost_last_letters {
-        // Each replica numbers its own letters. A patch compares the letter after the gap to find a replica
-        // with the same numbers, and here there is no such letter.
+        // Each replica numbers its own letters, so a patch must come from a replica with the same numbers.
+        // Such a replica is found by comparing the letter after the gap, and here no letter follows the gap.
         return Need::LastResort;
     }
     Need::Patch(lost.events.end)
 }
 
-/// Whether a damaged replica with the history `own` may give up its data and its vote. It may if one of the
-/// `others` is a ready leader that continues this history, and has a majority among the `others`.
+/// Whether a damaged replica with the history `own` may give up its data and its vote. It may if the `others`
+/// can go on without it: one of them is a leader that is ready to serve, that has this history or a later
+/// one, and that has a majority of its voters among the `others`.
 pub(crate) fn is_dispensable(own: Option<History>, others: &[Standing]) -> bool {
     let mut ready_leaders = others.iter().filter(|it| it.is_leader && it.is_ready);
     ready_leaders.any(|leader| continues_history(leader, own) && has_majority(leader, others))
 }
 
-/// Whether the leader's history is `own`, or replaces it. Also true if either side has no history yet.
+/// Whether the leader's history is `own`, or a later generation that an operator has begun in its place. Also
+/// true if either side has no history yet.
 fn continues_history(leader: &Standing, own: Option<History>) -> bool {
     let (Some(theirs), Some(own)) = (leader.history, own) else { return true };
     theirs == own || theirs.supersedes(own)

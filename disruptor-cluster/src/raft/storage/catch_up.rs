@@ -1,5 +1,8 @@
 //! The disk's part in a catch-up: a leader reads its stream, and the replica that is behind writes what it
 //! has fetched. `transport::origin` has the order of the steps. Everything here waits for the disk.
+//!
+//! A *page* is the events or dead letters in one reply. A *fingerprint* identifies a consumer's saved state,
+//! so that the leader needn't send a state that the replica has.
 
 use std::io;
 use std::sync::Arc;
@@ -23,15 +26,18 @@ fn fingerprint(state: &SavedState) -> Fingerprint {
 }
 
 impl Shared {
+    /// Reads about `max_bytes` of committed events, beginning at `from`, or at the oldest event if retention
+    /// has removed that one. The batch never ends within a conditional append.
     pub(crate) fn read_events(&self, from: Sequence, max_bytes: usize) -> io::Result<Batch> {
         let mut batch = Batch::default();
         self.read(|source| source.read_whole_from(from, &mut batch, max_bytes)).map(|()| batch)
     }
 
-    /// Responds to another replica. This waits for the disk.
+    /// Reads what a replica that is catching up has asked for. This waits for the disk.
     pub(crate) fn fetch(&self, fetch: Fetch) -> io::Result<Reply> {
         Ok(match fetch {
             Fetch::Events(from, max_bytes) => {
+                // The replica fetches pages until one reaches the `end` that comes with it.
                 let end = self.stream.committed();
                 Reply::Events(Events(Arc::new(self.read_events(from, max_bytes)?)), end)
             }
@@ -40,11 +46,13 @@ impl Shared {
                 let letters = self.read(|source| source.dead_letters(from, PAGE_BYTES))?;
                 Reply::DeadLetters(letters.into_iter().map(Into::into).collect())
             }
+            // These are only the timers whose events retention has removed. The events have all others.
             Fetch::Timers => Reply::Timers(self.read(|source| source.old_timers())?),
         })
     }
 
-    /// Returns everything about the consumers, apart from the states that the other replica has.
+    /// Returns the consumers' names, positions and saved states. It leaves out the states whose fingerprints
+    /// are in `known`, because the other replica has those.
     fn read_consumers(&self, known: &[Fingerprint]) -> io::Result<Consumers> {
         let (mut states, progress, names) = self.read(|source| {
             // Read the states before the positions, so that no state is ahead of its position.
@@ -63,7 +71,8 @@ impl Shared {
     }
 
     /// Commits a page of the leader's events to this stream. `oldest` is the first event that the leader
-    /// still has. Fails if the page begins after this stream's end.
+    /// still has. If the page begins after this stream's end, this fails, and asks for the stream to be
+    /// replaced.
     pub(crate) fn add_page(&self, batch: &Arc<Batch>, oldest: Sequence) -> io::Result<()> {
         if batch.first() > self.stream.committed() {
             tracing::debug!(first = batch.first(), "the leader's events begin after this stream's end");
@@ -86,7 +95,8 @@ impl Shared {
             if started.elapsed() >= ROOM_TIMEOUT || self.state().is_closed {
                 return Err(io::Error::other("the journal doesn't take the leader's events"));
             }
-            // On a full disk, retention may make room by removing what the leader has removed.
+            // The disk may be full. Let retention remove the events that the leader has removed, even if this
+            // replica's consumers haven't passed them yet.
             self.stream.release_before(oldest);
             std::thread::sleep(ROOM_TIMEOUT / 100);
         }
@@ -99,7 +109,10 @@ impl Shared {
         &self,
         Consumers { names, progress, states }: Consumers,
     ) -> io::Result<()> {
+        // Remove the groups and notes that the leader lacks, even those that were never replicated.
         self.keep_only(&names)?;
+        // Of the other consumers that the leader lacks, remove only those that were replicated to this
+        // replica, and so are in `applied.positions`.
         let before = self.state().applied.positions.clone();
         for removed in before.keys().filter(|name| !names.contains(name)) {
             self.consumers.remove_consumer(removed).map_err(io::Error::other)?;

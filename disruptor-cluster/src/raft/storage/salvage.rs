@@ -1,5 +1,8 @@
 //! Reads what is intact in a replica's files, for another replica or for a recovery. The replica may be
 //! damaged, and open or closed. Everything here waits for the disk.
+//!
+//! A `History` is the id of a Raft log, and not a list of events. A replica that starts over gets a new id
+//! and an empty log. Its logs under earlier ids are its *former logs*.
 
 use std::io;
 use std::sync::Arc;
@@ -25,12 +28,14 @@ pub(crate) struct Salvaged {
 pub(crate) struct SalvagedEnd {
     /// The entry with the last event.
     pub(crate) last: Id,
+    /// The sequence after the last event.
     pub(crate) next: Sequence,
     /// The last event's SHA-256, by which it is compared with another history's.
     digest: [u8; 32],
 }
 
 impl SalvagedEnd {
+    /// Whether `event` has the same bytes as the last salvaged event.
     pub(crate) fn is_last_event(&self, event: &[u8]) -> bool {
         self.digest[..] == Sha256::digest(event)[..]
     }
@@ -49,7 +54,9 @@ impl Site {
             Wanted::Events(from) => self.salvage_journal(repair::Part::Events, from),
             Wanted::DeadLetters(from) => self.salvage_journal(repair::Part::DeadLetters, from),
             Wanted::Consumer(name, needed_entry) => {
-                // The consumer's files have at least the entries that the checkpoint covers.
+                // The other replica needs files that include the changes up to `needed_entry`. The files here
+                // include at least the entries that the checkpoint has as applied. During an unfinished
+                // catch-up (`is_partial`), though, consumers may be missing.
                 let has_needed_entry = checkpoint.applied.last.is_some_and(|last| last >= needed_entry);
                 if !has_needed_entry || self.is_partial()? {
                     return Err(io::Error::other("the replica is behind"));
@@ -63,6 +70,7 @@ impl Site {
     fn salvage_journal(&self, part: repair::Part, from: Sequence) -> io::Result<Reply> {
         let journal = part.journal(&self.directory).expect("both parts have one");
         let batch = repair::salvage_events(&journal, from)?;
+        // The second field is the leader's end in a catch-up. A repair ignores it, so `from` only fills it.
         Ok(Reply::Events(Events(Arc::new(batch)), from))
     }
 
@@ -71,9 +79,11 @@ impl Site {
         Ok(Reply::Files(files.into_files().map(|(name, it)| (name, it.into())).collect()))
     }
 
-    /// Returns the events that continue the stream at `next`, from a log that this replica has written under
-    /// another id than `current_id`. Returns `None` if no such log has any. Fails if anything but damage
-    /// keeps a log from being read, because it may have acknowledged events.
+    /// Returns the events from the sequence `next` on that are in a former log: one that this replica has
+    /// written under another id than `current_id`. Returns `None` if no former log has any.
+    ///
+    /// What is damaged counts as lost. Any other error in reading makes this fail, because the unread log may
+    /// have acknowledged events.
     pub(crate) fn salvage_logs(&self, current_id: ReplicaId, next: Sequence) -> io::Result<Option<Salvaged>> {
         let logs = match self.try_logs() {
             Err(error) if repair::is_broken_file(&error) => return Ok(None),
@@ -93,10 +103,12 @@ fn remaining_entries(records: Vec<Record>) -> Vec<StoredEntry> {
     let mut entries: Vec<StoredEntry> = Vec::new();
     for record in records {
         match record {
+            // An entry replaces the one with the same index, and all later ones.
             Record::Entry(entry) => {
                 entries.truncate(entries.partition_point(|it| it.id.index < entry.id.index));
                 entries.push(entry);
             }
+            // Only the entries up to `last` stay, or none if it is `None`.
             Record::Truncate(last) => {
                 entries.truncate(entries.partition_point(|it| it.id.index < next_index(last)));
             }
@@ -112,6 +124,8 @@ fn continuation(records: Vec<Record>, mut next: Sequence) -> Option<Salvaged> {
     let mut batches = Vec::new();
     let mut last_entry = None;
     for StoredEntry { id, content } in remaining_entries(records) {
+        // Take a batch only if it contains `next`, the first event that is still needed. That skips the
+        // batches that the stream has already, and those after a gap.
         if let Content::Change(Change::Events(Events(batch))) = content
             && (batch.first()..batch.end()).contains(&next)
         {

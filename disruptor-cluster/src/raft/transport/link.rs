@@ -1,7 +1,8 @@
 //! Calls and replies on one connection.
 //!
-//! Each is a frame with the call's number. The dialling node calls, and the other replies in any order. Both
-//! send pings, which have the number 0.
+//! A *call* here is a request to another node, and not a service's call. Each call and each reply is a frame
+//! with the call's number. The dialling node calls, and the other replies in any order. Both send pings,
+//! which have the number 0.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -32,8 +33,9 @@ const MAX_SILENT_PINGS: u32 = 4;
 pub(crate) struct Link {
     state: Mutex<State>,
     has_output: Notify,
-    /// Held while a large request is decoded. The lock is fair, so no append overtakes another. The leader's
-    /// openraft would take the resulting conflict for a loss of entries.
+    /// Held while a large request is decoded. The lock is fair, so no append overtakes another. An append
+    /// that came too early would get a conflict, and the leader's openraft would conclude that entries were
+    /// lost.
     raft_order: tokio::sync::Mutex<()>,
 }
 
@@ -50,12 +52,14 @@ struct CloseOnDrop<'a>(&'a Link);
 
 impl Drop for CloseOnDrop<'_> {
     fn drop(&mut self) {
+        // This drops the unsent frames, and the senders in `calls`, which makes their callers fail.
         *lock(&self.0.state) = State { is_closed: true, ..State::default() };
     }
 }
 
 impl Link {
-    /// Lets `add` add frames to the output, unless the link is closed.
+    /// Lets `add` add frames to the output, and wakes `write` to send them. Does nothing if the link is
+    /// closed.
     fn queue(&self, add: impl FnOnce(&mut Output)) {
         let mut state = lock(&self.state);
         if !state.is_closed {
@@ -69,8 +73,9 @@ impl Link {
         self.queue(|output| output.push(number, body));
     }
 
-    /// Like `send`, for a frame that may be large, and so only off the node's thread. It encodes without the
-    /// lock, which the pings need.
+    /// Like `send`, for a frame that may be large. Don't call it on the thread that runs the node's
+    /// connections, because the encoding may take long. It encodes before it takes the lock, so that pings
+    /// aren't held up.
     pub(crate) fn send_large(&self, number: u64, body: &impl Serialize) {
         let mut frame = Output::default();
         frame.push(number, body);
@@ -89,6 +94,8 @@ impl Link {
     pub(crate) fn begin_call(&self) -> (u64, Pending) {
         let (sender, reply) = oneshot::channel();
         let mut state = lock(&self.state);
+        // The first call gets the number 1, because 0 is for pings. On a closed link, `sender` is dropped
+        // instead of stored, so the future fails.
         state.last_call += 1;
         let number = state.last_call;
         if !state.is_closed {
@@ -97,8 +104,8 @@ impl Link {
         (number, Pending(reply))
     }
 
-    /// Decodes a request that has arrived, in a job if it is large. Raft's messages come out in the order in
-    /// which they went in.
+    /// Decodes a request that has arrived, on another thread if it is large. Raft's messages are returned in
+    /// the order of their arrival, so a small one waits for the large requests before it.
     pub(crate) async fn decode(
         &self,
         request: Bytes,
@@ -109,7 +116,9 @@ impl Link {
             return world.unblock(move || postcard::from_bytes(&request)).await;
         }
         let decoded = postcard::from_bytes(&request)?;
-        // Other calls don't wait, because a disk that hangs may have taken all threads for jobs.
+        // The lock is taken only to wait until the earlier large requests are decoded. Requests that aren't
+        // Raft's messages skip this wait. It may be long, because a disk that hangs can block all threads
+        // that could decode.
         if matches!(decoded, Request::Group(_, _, Call::Raft(..))) {
             let _turn = self.raft_order.lock().await;
         }
@@ -128,7 +137,9 @@ impl Link {
         lock(&self.state).is_closed
     }
 
-    /// Runs the connection until it fails, or is silent for `timeout`. Then all its calls fail.
+    /// Runs the connection until it fails, or the peer is silent for `timeout`, and returns the reason. Then
+    /// all its calls fail. `ping` makes the body of each ping, and `receive` gets the number and the body of
+    /// each frame that arrives.
     pub(crate) async fn run<P: Serialize>(
         &self,
         socket: Socket,
@@ -166,17 +177,19 @@ impl Link {
         }
     }
 
+    /// Writes the queued frames to the socket, until that fails.
     async fn write(&self, mut socket: impl AsyncWrite + Unpin) -> io::Result<()> {
         let mut output = Output::default();
         loop {
             self.has_output.notified().await;
+            // Take the frames and leave an empty buffer, so that the lock isn't held during the write.
             std::mem::swap(&mut output, &mut lock(&self.state).output);
             output.write_to(&mut socket).await?;
         }
     }
 }
 
-/// A call whose reply is due. A refusal is an error.
+/// The future of a call's reply. It fails if the link closes, or if the peer refuses the call.
 pub(crate) struct Pending(oneshot::Receiver<Bytes>);
 
 impl Pending {
@@ -190,10 +203,12 @@ impl Future for Pending {
     type Output = io::Result<Reply>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        // The channel fails if the link has closed before the reply came.
         Pin::new(&mut self.0).poll(context).map(|reply| decode_reply(&reply.map_err(|_| lost())?))
     }
 }
 
+/// Decodes a reply, and turns a refusal into an error with the peer's reason.
 pub(crate) fn decode_reply(bytes: &[u8]) -> io::Result<Reply> {
     match postcard::from_bytes(bytes).map_err(|_| unexpected())? {
         Reply::Refused(reason) => Err(io::Error::other(reason)),

@@ -32,13 +32,16 @@ pub(crate) struct Peers {
 
 #[derive(Default)]
 pub(super) struct Address {
+    /// Makes the task that dials this address try again at once.
     pub(super) retry: Arc<Notify>,
+    /// When the peer with this address last dialled this node.
     pub(super) heard: Option<Instant>,
     /// Why the last attempt to connect has failed.
     pub(super) failure: Option<io::Error>,
 }
 
 impl Peers {
+    /// Returns the peer whose data directory has the id `disk`. Fails if that peer isn't connected.
     pub(crate) fn get(&self, disk: DiskId) -> io::Result<Arc<Peer>> {
         self.connected.borrow().values().find(|peer| peer.member.disk == disk).cloned().ok_or_else(lost)
     }
@@ -60,6 +63,8 @@ impl Peers {
         self.failures(|error| matches!(error.kind(), ErrorKind::InvalidData | ErrorKind::NotFound))
     }
 
+    /// Describes each address whose last attempt to connect has failed with an error that `is_wanted`
+    /// accepts.
     pub(super) fn failures(&self, is_wanted: impl Fn(&io::Error) -> bool) -> Vec<String> {
         let describe = |(address, it): (&String, &Address)| {
             let error = it.failure.as_ref().filter(|error| is_wanted(error))?;
@@ -68,6 +73,7 @@ impl Peers {
         lock(&self.addresses).iter().filter_map(describe).collect()
     }
 
+    /// Changes what is known of an address. Does nothing if this node doesn't dial that address.
     pub(super) fn update(&self, address: &str, change: impl FnOnce(&mut Address)) {
         if let Some(address) = lock(&self.addresses).get_mut(address) {
             change(address);

@@ -1,4 +1,6 @@
 //! The followers of a leader. Each keeps a call open to it, so the leader notices when one is gone.
+//!
+//! A *call* here is a request that the leader leaves unanswered until it has news, and not a service's call.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,11 +21,12 @@ pub(crate) struct Watcher {
     pub(crate) report: Report,
     /// Identifies its latest call.
     pub(crate) call: u64,
-    /// When that call ended.
+    /// When that call ended, or `None` while it is open.
     pub(crate) left: Option<Instant>,
 }
 
 impl Watcher {
+    /// Whether the follower has a call open, or had one within the last `WATCH_GAP`.
     pub(crate) fn is_present(&self) -> bool {
         self.left.is_none_or(|left| left.elapsed() < WATCH_GAP)
     }

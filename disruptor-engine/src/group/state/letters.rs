@@ -1,4 +1,8 @@
 //! Writes the dead letters of a group's failed events.
+//!
+//! A *failed* event gets no more attempts, and waits for its dead letter. To *finish* an event is to remove
+//! it from the group, whose position can then pass it. A higher `version` marks the group's state as needing
+//! a save.
 
 use disruptor_runtime::Sequence;
 
@@ -24,6 +28,7 @@ impl Letter {
 impl GroupState {
     /// Writes the dead letters of all failed events, and finishes these events.
     pub(super) fn write_dead_letters(&mut self) -> Result<(), GroupError> {
+        // A dead letter has a copy of its event. If retention has removed that event, it is skipped instead.
         self.skipping_missing(|this| {
             while !this.dispatcher.failed.is_empty() {
                 this.write_next_letters()?;
@@ -39,20 +44,23 @@ impl GroupState {
         let failed = letters.iter().map(Letter::as_failed);
         if let Err(error) = DeadLetters::of(&self.core).and_then(|it| it.add(&self.stage, failed)) {
             if matches!(error, Error::Io { .. } | Error::Journal(_)) {
-                // The disk may be full. Retention can free it only if workers acknowledge events, so the
-                // failed events must not block the group.
+                // The disk may be full, and retention can free it only if workers acknowledge events. But
+                // every `refresh` of the group would fail here again. So turn the failed events into delayed
+                // ones, which need no dead letter for now.
                 self.dispatcher.postpone_failed(self.now());
                 self.version += 1;
             }
             return Err(error.into());
         }
+        // Crash tests may kill the process here.
         crate::files::point("group.dead");
         self.dispatcher.finish_failed(letters.len());
         self.version += 1;
         Ok(())
     }
 
-    /// Copies the first failed events, as many as one round may hold in memory.
+    /// Copies the first failed events, with their reasons, until the copies reach `MAX_ROUND_BYTES`. The
+    /// events stay in the list of failed events.
     fn next_letters(&mut self) -> Result<Vec<Letter>, GroupError> {
         let mut letters = Vec::new();
         let mut bytes = 0;
@@ -61,8 +69,9 @@ impl GroupState {
             let stored = batch.get(*sequence).expect("the batch has the event").to_vec();
             bytes += stored.len() + reason.len();
             let retry_of = self.dispatcher.state(*sequence).and_then(|state| state.retry_of);
-            // Equal dead letters are stored only once. A failure in a retry, or in a rerun such as after a
-            // rewind, needs a dead letter of its own, so a prefix makes its reason differ.
+            // Equal dead letters are stored only once. But an event that fails again needs a second one, so a
+            // prefix makes its reason differ. That happens when its dead letter is retried, or in a rerun,
+            // where the group delivers old events again, as after a rewind.
             let reason = match (retry_of, self.run) {
                 (Some(letter), _) => format!("in the retry of dead letter {letter}: {reason}"),
                 (None, Run { is_rerun: true, id }) => format!("in rerun {id:06x}: {reason}"),

@@ -1,4 +1,7 @@
-//! One request for several pipelines.
+//! One request that publishes to several pipelines.
+//!
+//! The *envelope* has what the request sets on all its events, such as its idempotency key. A *claim* is a
+//! lock on an idempotency key in one pipeline, and is unrelated to the ring's claims.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -81,7 +84,9 @@ pub(in crate::http) async fn publish_to_several(
         access.require_pipeline(&app, pipeline)?;
     }
     let (here, elsewhere) = decode_all(&app, &headers, &body, all, &mut memory).await?;
-    // Publish nothing unless every pipeline accepts the idempotency key. `store_here` checks the local ones.
+    // Publish nothing unless every pipeline accepts the idempotency key. Ask the other leaders here, and
+    // `store_here` checks the local pipelines. A single pipeline needs no check in advance, because
+    // publishing checks the key too.
     let has_several_pipelines = here.len() + elsewhere.len() > 1;
     if envelope.has_key() && has_several_pipelines {
         for remote in &elsewhere {
@@ -109,9 +114,11 @@ async fn decode_all(
     let mut here = Vec::new();
     let mut elsewhere = Vec::new();
     for (pipeline, raw_events) in all {
+        // `Leader::find` returns `None` if this server publishes to the pipeline itself.
         if let Some(leader) = Leader::find(app, &pipeline, headers).await? {
             let text = array(body, &pipeline, raw_events)?;
-            // The leader decodes them again. Doing it here finds a wrong event before anything is published.
+            // Decode the events only to find a wrong one before anything is published. The leader gets the
+            // text, and decodes it again.
             decode(text.clone(), &LAYOUT, memory).await?;
             elsewhere.push(Remote { pipeline, leader, text });
         } else {
@@ -125,10 +132,13 @@ async fn decode_all(
 
 /// Publishes to the pipelines of this server, one after another, if all of them accept the idempotency key.
 async fn store_here(envelope: &Envelope, here: &[Local]) -> Result<Stored, ApiError> {
-    // No claim outlives this function. Holding one during a call to another server could cause a deadlock.
+    // All claims end within this function, before the request goes on to other servers. Holding one while
+    // waiting for another server could cause a deadlock.
     let claims = claim_and_check_key(envelope, here).await?;
     let mut stored = Stored::default();
     for (Local { pipeline, hosted, events }, claim) in here.iter().zip(claims) {
+        // `store` waits for the commit. Its last argument could let the connection's next request start
+        // early, and does nothing here.
         let result = store(hosted, envelope, events, claim, &|| ()).await;
         let published = result.map_err(|failure| failure.stored_before(stored.events))?;
         stored.add(pipeline.clone(), published);
@@ -182,13 +192,14 @@ struct Remote {
 }
 
 impl Remote {
-    /// Asks the leader whether it would accept the idempotency key for these events.
+    /// Asks the leader whether it would accept the idempotency key for these events. The request is a dry
+    /// run, so the leader stores nothing.
     async fn check_key(&self, app: &Shared, caller: Caller, headers: &HeaderMap) -> Result<(), ApiError> {
         let mut request = request(&self.pipeline, headers, self.text.clone());
         request.headers_mut().insert(DRY_RUN, HeaderValue::from_static("true"));
         let response = self.leader.clone().forward(app, caller, request).await?;
         if !response.status().is_success() {
-            // This always fails, with the leader's reason if it can be read.
+            // For an error status, `read_response` always fails, with the leader's reason if it can be read.
             read_response(&self.pipeline, response).await?;
         }
         Ok(())
@@ -225,6 +236,7 @@ fn array(body: &Bytes, pipeline: &str, events: &RawValue) -> Result<Bytes, ApiEr
         let detail = format!("the events of `{pipeline}` aren't an array");
         return Err(ApiError::bad_request(detail).help("put them in brackets"));
     }
+    // `events` borrows from `body`, so this makes no copy.
     Ok(body.slice_ref(events.get().as_bytes()))
 }
 
@@ -252,13 +264,17 @@ impl<'a> Visitor<'a> for ByPipeline {
     }
 }
 
-/// Builds the request for one pipeline. The events get the same ids as they would on this server, so a retry
+/// Builds the request that publishes one pipeline's events at its leader. It keeps the client's headers,
+/// including the idempotency key. The events thus get the same ids as they would on this server, so a retry
 /// may go to any server.
 fn request(pipeline: &str, headers: &HeaderMap, events: Bytes) -> Request<Body> {
     let request = Request::post(format!("/api/v1/disruptor/{pipeline}/events")).body(events.into());
     let mut request = request.expect("the name is that of a pipeline");
     request.headers_mut().clone_from(headers);
+    // The events are already decompressed.
     request.headers_mut().remove(CONTENT_ENCODING);
+    // A client's own dry-run header has no effect on this server's pipelines, so it must have none at the
+    // leader.
     request.headers_mut().remove(DRY_RUN);
     // This route doesn't take CloudEvents, so the leader must not treat the array as one.
     request.headers_mut().remove("ce-specversion");
@@ -266,7 +282,8 @@ fn request(pipeline: &str, headers: &HeaderMap, events: Bytes) -> Request<Body> 
     request
 }
 
-/// Reads the response of a leader.
+/// Returns what a leader has published, or its error with the pipeline's name added. A response that can't be
+/// read becomes a 502.
 async fn read_response(pipeline: &str, response: Response) -> Result<Published, ApiError> {
     let (head, body) = response.into_parts();
     let body = axum::body::to_bytes(body, usize::MAX).await.unwrap_or_default();
@@ -277,9 +294,11 @@ async fn read_response(pipeline: &str, response: Response) -> Result<Published, 
     if head.status.is_success() {
         return serde_json::from_slice(&body).map_err(|_| unknown());
     }
+    // A missing `status` is parsed as 0. Such JSON isn't an error from one of our servers.
     let refusal = serde_json::from_slice::<Refusal>(&body).ok().filter(|refusal| refusal.status > 0);
     let mut refusal = refusal.ok_or_else(unknown)?;
     refusal.detail = format!("at the leader of `{pipeline}`: {}", refusal.detail);
+    // The delay for a retry is only in the header, and not in the JSON.
     let seconds = head.headers.get(RETRY_AFTER).and_then(|seconds| seconds.to_str().ok()?.parse().ok());
     refusal.retry_after = seconds.map(Duration::from_secs);
     Err(refusal.into())

@@ -1,4 +1,11 @@
 //! Publishes NDJSON lines as they arrive, and acknowledges them as they become durable.
+//!
+//! A *part* is a piece of the body as it arrives, and a *chunk* is the events that are queued together. The
+//! *envelope* has what the request sets on all its events, such as its idempotency key.
+//!
+//! With an idempotency key, each event is stored with whether more events follow (`Next`). The stream can
+//! then tell the retry of a partly stored request from a longer request. So the latest events are *held back*
+//! until more lines arrive, the body ends, or the client is silent for a while.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -56,6 +63,8 @@ pub(super) async fn publish_lines(
     encoded: Option<Box<Encoded>>,
     acknowledges: bool,
 ) -> Result<Response, ApiError> {
+    // A pipeline with a single producer lets one request publish at a time. `turn` is that right, and is kept
+    // until the events are committed.
     let turn = take_turn(&hosted)?;
     let (sender, state) = watch::channel(State::default());
     // Don't hold lines back from a client that is waiting for their acks.
@@ -68,6 +77,7 @@ pub(super) async fn publish_lines(
         sender.send_modify(|state| state.end = Some(end));
     };
     if acknowledges {
+        // The publishing must go on after this function has returned the response's head.
         tokio::spawn(work);
         return respond_with_acks(state).await;
     }
@@ -83,8 +93,9 @@ async fn respond_with_acks(mut state: watch::Receiver<State>) -> Result<Response
     let _ = state.wait_for(|state| state.progress.events > 0 || state.end.is_some()).await;
     let first = state.borrow().clone();
     if !first.progress.has_new {
-        // The request has stored nothing, and at most duplicates were acknowledged. So if it has failed, for
-        // example because its idempotency key was rejected, return the failure with its error status.
+        // The request has stored no new event: any acknowledged ones were duplicates. So if it has failed,
+        // for example because its idempotency key was rejected, return the failure with its error status.
+        // Once new events are stored, the status is 200, and a failure is the response's last line.
         result(&first)?;
     }
     let headers = [(CONTENT_TYPE, HeaderValue::from_static("application/x-ndjson")), UNBUFFERED];
@@ -115,7 +126,8 @@ fn ack_line(state: &State) -> String {
     }
 }
 
-/// Returns the progress so far, or the request's failure. A request without events counts as failed.
+/// Returns the progress so far, or the request's failure with the number of events that it has stored. A
+/// request without events counts as failed.
 fn result(State { progress, end }: &State) -> Result<Progress, ApiError> {
     match end {
         Some(Err(failure)) => Err(progress.fail(failure.clone())),
@@ -143,12 +155,13 @@ async fn publish_and_commit(
     let committing = count_commits(hosted, envelope, &mut waiting, state);
     match select(pin!(publishing), pin!(committing)).await {
         Either::Left((publish_result, committing)) => {
-            // A failed commit takes precedence, because it concerns earlier events.
+            // The publishing has ended, so wait for the remaining commits. A failed commit takes precedence,
+            // because it concerns earlier events.
             committing.await?;
             publish_result
         }
         Either::Right((commit_result, publishing)) => {
-            // If the journal has failed, stop reading the request.
+            // If a commit has failed, return at once, which stops reading the request.
             commit_result?;
             publishing.await
         }
@@ -194,7 +207,8 @@ struct Intake<'a> {
 }
 
 impl Intake<'_> {
-    /// Publishes the whole body. If reading fails, the events that were held back are still published.
+    /// Publishes the whole body. If reading fails, the events that were held back are still published, with
+    /// `Next::Unknown` because the rest of the request is missing.
     async fn run(
         mut self,
         mut body: Body,
@@ -210,7 +224,8 @@ impl Intake<'_> {
     }
 
     /// If the last events were published before the request's end was known, checks them against the
-    /// idempotency key again. An earlier request with the same key may have had more events.
+    /// idempotency key again, this time as the request's end. That fails if an earlier request with the same
+    /// key had more events. Nothing is published.
     fn recheck_last_events(&mut self) -> Result<(), ApiError> {
         let Some(events) = self.to_recheck.take() else { return Ok(()) };
         let earlier_events = self.published - events.len() as u64;
@@ -231,7 +246,8 @@ impl Intake<'_> {
             match arrival {
                 Arrival::Part(part) => {
                     self.decode(&mut decoder, Some(part)).await?;
-                    // During the next wait, count only the memory that is still in use.
+                    // Shrink the request's reserved memory to what it keeps during the next wait: the
+                    // decoder's unfinished line, and the events that are held back or may be checked again.
                     self.memory.charge(COPIES * decoder.buffered_bytes() + self.kept_bytes());
                 }
                 Arrival::End => return self.decode(&mut decoder, None).await,
@@ -270,8 +286,8 @@ impl Intake<'_> {
 
     /// Decodes a part of the body, and passes the complete events to `add`. `None` is the end of the body.
     async fn decode(&mut self, decoder: &mut Decoder, part: Option<Bytes>) -> Result<(), ApiError> {
-        // Reserve memory for one more copy than usual, because the buffer has spare capacity after it
-        // grows to hold a long line.
+        // A body is in memory `COPIES` times: as received, and as encoded events. Reserve one copy more,
+        // because the decoder's buffer has spare capacity after it grows to hold a long line.
         let length = part.as_ref().map_or(0, Bytes::len);
         self.reserve((COPIES + 1) * (decoder.buffered_bytes() + length)).await?;
         match part {
@@ -292,6 +308,7 @@ impl Intake<'_> {
         self.publish_held(Some(Next::Event)).await?;
         self.reserve_for(&events).await?;
         self.held = Some(events);
+        // The earlier events have turned out not to be the request's last, so they need no second check.
         self.to_recheck = None;
         if self.envelope.has_key() {
             // With an idempotency key, each event is stored with whether more follow, which isn't known yet.
@@ -312,7 +329,7 @@ impl Intake<'_> {
         self.reserve(self.memory.bytes() + field_bytes).await
     }
 
-    /// Returns the maximum number of events that are published at a time.
+    /// Returns the maximum number of events in a chunk, which is a quarter of what the stream's queue holds.
     fn max_events(&self) -> usize {
         self.hosted.pipeline.stream().ring_size() / 4
     }
@@ -332,13 +349,15 @@ impl Intake<'_> {
         let Some(events) = self.held.take() else { return Ok(()) };
         let max_events = self.max_events();
         let mut queued = Vec::new();
+        // While these events are queued, keep other requests from publishing with the same idempotency key.
         let key_claim = self.envelope.claim(self.hosted).await;
         let place = Place { before: self.published, previous: self.last.as_ref(), next };
         let result = self.envelope.publish(self.hosted, &events, max_events, place, &mut queued).await;
         drop(key_claim);
         // Even after a failure, some chunks may have been queued.
         self.pass_on_receipts(queued).await;
-        // These events may turn out to be the last ones, and must then be checked again.
+        // If it is unknown what follows, these events may turn out to be the request's last. Keep them for
+        // `recheck_last_events`.
         self.to_recheck = if next == Some(Next::Unknown) { Some(events) } else { None };
         result
     }

@@ -1,4 +1,7 @@
 //! Publishes events to a NATS subject, or to a JetStream stream through that subject.
+//!
+//! The kind of a `Failure` says what follows. With `Wait`, the batch is retried without limit. With
+//! `Attempt`, the event becomes a dead letter after several attempts, and with `Event` at once.
 
 mod client;
 
@@ -30,7 +33,7 @@ const MAX_UNCHECKED_IDLE: Duration = Duration::from_secs(1);
 struct Nats {
     stage: NatsStage,
     permissions: Arc<Permissions>,
-    /// The pipeline and the stage.
+    /// The names of the pipeline and the stage, as `PIPELINE/STAGE`.
     source: String,
     /// The prefix of the reply subjects for JetStream's acks. A number follows it.
     inbox: String,
@@ -40,6 +43,7 @@ struct Nats {
     /// The events from failed batches that JetStream has already stored. They are tracked here because
     /// retries can outlast JetStream's duplicate window.
     stored: BTreeSet<Sequence>,
+    /// The bytes of the payloads in `messages`.
     size: usize,
     client: Option<Client>,
 }
@@ -84,8 +88,9 @@ impl Refusal {
     /// the stage waits and retries.
     fn to_failure(&self) -> Failure {
         let reason = format!("JetStream rejected the message: {}", self.description);
-        // The reply's status 400 would be too vague, because a full account or a stream that takes no more
-        // writes has it too. So use the error code, or the text if an early JetStream sends no code.
+        // Recognise a message that is too large by the error code, or by the text if an early JetStream sends
+        // no code. The reply's status, 400, isn't enough: a full account has it too, and so has a stream that
+        // takes no more writes.
         let is_too_large = match self.err_code {
             Some(code) => TOO_LARGE.contains(&code),
             None => self.description.contains("size exceeds"),
@@ -120,6 +125,7 @@ impl<'a> Kind<'a> for &'a NatsStage {
     }
 
     fn check(&self, check: &mut Check<'_>) {
+        // `check.origin` rejects a host that the operator doesn't allow.
         match parse_address(&self.url) {
             Ok(address) => check.origin(&address.origin),
             Err(reason) => {
@@ -127,6 +133,7 @@ impl<'a> Kind<'a> for &'a NatsStage {
                 check.error("/url", text, "write it as in `nats://127.0.0.1:4222`");
             }
         }
+        // A token is a part of the subject between dots. The wildcards `*` and `>` are only for subscribing.
         let is_token = |part: &str| {
             !["", "*", ">"].contains(&part)
                 && !part.contains(|it: char| it.is_whitespace() || it.is_control())
@@ -152,6 +159,7 @@ impl<'a> Kind<'a> for &'a NatsStage {
         let stage = NatsStage::clone(self);
         let source = context.source();
         let permissions = Arc::clone(&context.environment.permissions);
+        // A recipe is a function that creates the stage's handler.
         Recipe::new(move || {
             Ok(Nats {
                 stage: stage.clone(),
@@ -179,6 +187,8 @@ impl<'a> Kind<'a> for &'a NatsStage {
 }
 
 impl Nats {
+    /// Turns an I/O error into a failure after which the stage retries. `action` is a verb such as `connect
+    /// to`.
     fn failed(&self, action: &str, error: &io::Error) -> Failure {
         let reason = match error.kind() {
             ErrorKind::TimedOut | ErrorKind::WouldBlock => {
@@ -193,16 +203,19 @@ impl Nats {
     fn take_connection(&mut self) -> Option<Client> {
         let mut client = self.client.take()?;
         // The client doesn't answer pings between batches, so the server eventually closes an idle
-        // connection.
+        // connection. `confirm` finds that out, by sending a ping and waiting for the response.
         if client.idle_for() >= MAX_UNCHECKED_IDLE && client.confirm().is_err() {
             return None;
         }
         Some(client)
     }
 
+    /// Connects and logs in to the NATS server. With `jetstream`, it also subscribes to the subjects on which
+    /// JetStream's acks arrive.
     fn connect(&self) -> io::Result<Client> {
         let Address { origin, is_tls } = parse_address(&self.stage.url).map_err(io::Error::other)?;
         let found: Vec<_> = (origin.host.as_str(), origin.port).to_socket_addrs()?.collect();
+        // Keep only the addresses that the operator allows stages to connect to.
         let addresses = self.permissions.targets.select(&origin, &found).map_err(io::Error::other)?;
         let login = Login {
             name: &self.source,
@@ -235,6 +248,8 @@ impl Nats {
         if self.stage.jetstream {
             return self.publish_to_jetstream(client);
         }
+        // Plain NATS sends no acks. `publish` only queues a message. `confirm` sends them all with a ping
+        // after them, whose response shows that the server has accepted them.
         let no_reply = "";
         for message in &self.messages {
             client.publish(&self.stage.subject, no_reply, &message.headers, &message.data);
@@ -253,7 +268,8 @@ impl Nats {
         result
     }
 
-    /// Queues the batch's messages in the client, each with a reply subject of its own, and returns them.
+    /// Queues the batch's messages in the client, each with a reply subject of its own. Returns the number in
+    /// each reply subject, with the sequence of the message's event.
     fn queue_requests(&mut self, client: &mut Client) -> Unconfirmed {
         // Each attempt uses new reply numbers, so that a late ack can't confirm the wrong message.
         let numbers = self.requests..self.requests + self.messages.len() as u64;
@@ -265,7 +281,8 @@ impl Nats {
         numbers.zip(self.messages.iter().map(|message| message.sequence)).collect()
     }
 
-    /// Adds the batch's events to `stored`, except for the unconfirmed ones.
+    /// After a failed batch, adds the events that JetStream has confirmed to `stored`, so that the retry
+    /// leaves them out.
     fn remember_stored(&mut self, unconfirmed: Unconfirmed) {
         let unconfirmed: BTreeSet<_> = unconfirmed.into_values().collect();
         let sequences = self.messages.iter().map(|message| message.sequence);
@@ -290,6 +307,7 @@ impl Nats {
     /// Waits for JetStream's next reply to one of the unconfirmed messages, and returns it with its number.
     fn next_ack(&self, client: &mut Client, unconfirmed: &Unconfirmed) -> Result<(u64, Ack), Failure> {
         loop {
+            // Skip a `PONG`, which is `None`, and any reply that isn't for an unconfirmed message.
             let Some(reply) = client.receive().map_err(|error| self.jetstream_failed(&error))? else {
                 continue;
             };
@@ -339,6 +357,8 @@ impl Handler for Nats {
         if is_stored_by_earlier_attempt {
             return Ok(Taken::Passed);
         }
+        // NATS headers are a block of lines that begins with `NATS/1.0`, and ends with an empty line.
+        // JetStream drops a message whose `Nats-Msg-Id` it has recently seen, and a retry has the same id.
         let mut headers = format!("NATS/1.0\r\nDisruptor-Sequence: {}\r\n", event.sequence);
         if self.stage.jetstream {
             headers += &format!("Nats-Msg-Id: {}\r\n", delivery_id(&self.source, event));
@@ -361,7 +381,8 @@ impl Handler for Nats {
             None => self.connect().map_err(|error| self.failed("connect to", &error))?,
         };
         self.publish(&mut client)?;
-        // The events before this batch won't be retried, so forget them.
+        // The events before this batch won't be retried, so remove them from `stored`. `split_off` returns
+        // the later ones, which stay.
         self.stored = self.stored.split_off(&self.messages[0].sequence);
         // Keep the connection only after a success. After a failure, the next attempt resolves the host name
         // again and reconnects.

@@ -1,4 +1,10 @@
 //! Writes the service's own entries and calls, and the entries of channels. No caller waits for them.
+//!
+//! The service's own calls are *scheduled calls*, which its timers make, and *follow-up calls*, which its
+//! effects make. A call's *origin* says who made it, and is stored in its event's field `causation`.
+//!
+//! An entry that can change a state may cancel scheduled calls. So each function here that writes one keeps
+//! its receipt in `last_change`, which `append_scheduled` checks.
 
 use std::time::{Instant, SystemTime};
 
@@ -11,7 +17,8 @@ use crate::base::identity::Caller;
 use crate::base::sync::{self, lock};
 use crate::stored::entry::{Entry, OwnCall, Record, SessionEntry};
 
-/// Returns the encoded origin of each entry if the entries are messages, and nothing if none of them is.
+/// Returns the encoded origin of each entry if the entries are messages from another service, which are
+/// logged as `Entry::Call`. Returns nothing if none of them is a message, and panics if only some are.
 fn encode_origins(entries: &[Entry<'_>]) -> Vec<String> {
     let mut origins = Vec::new();
     for entry in entries {
@@ -32,9 +39,13 @@ impl<R> Inner<R> {
     /// If a disk failure has lost that entry, returns the sequence after all surviving entries, because any
     /// of them may be a change that the stages haven't handled yet.
     fn changes_end(&self) -> Sequence {
+        // `last` is the receipt of the last call from a client, and `last_change` that of the last other
+        // change. `kept_end` is the sequence after a receipt's entry, or after the surviving entries if that
+        // one was lost.
         let after_last_call = self.last.as_ref().map_or(0, kept_end);
         let after_other_changes = self.last_change.as_ref().map_or(0, kept_end);
-        // `take_lost_receipt` removes a lost call from `last`, and leaves its `kept_end` here.
+        // A call that was lost may be gone from `last`: `take_lost_receipt` removes it, and keeps its
+        // `kept_end` in `end_before_loss`.
         let for_lost_call = self.end_before_loss;
         after_last_call.max(after_other_changes).max(for_lost_call)
     }
@@ -58,12 +69,13 @@ impl<R> Inner<R> {
 }
 
 impl<R> Gate<R> {
-    /// Writes one of the service's own entries without blocking.
+    /// Writes one of the service's own entries, such as a tick or a record of hashes, without blocking.
     pub(crate) fn append(&self, entry: Entry<'_>, time: SystemTime) -> Result<Receipt, CallError> {
         let (kind, payload) = entry.encode();
         let mut message = message(&payload, entry.caller()).time(time);
         if let Entry::Hashes(Record { scheduled: Some(hash), .. }) = entry {
-            // The hash of the scheduled calls goes into the event's `version`, which older releases ignore.
+            // The record's hash of which calls were scheduled or cancelled isn't in the payload. It goes into
+            // the event's field `version`, which older releases ignore.
             message = message.version(hash);
         }
         if let Some(kind) = kind {
@@ -97,19 +109,23 @@ impl<R> Gate<R> {
             return Err(CallError::Busy);
         }
         let receipt = inner.publish_own(calls)?;
+        // Other calls must wait until these are processed or lost. `is_overtaking` checks that with this
+        // field.
         inner.scheduled = Some(Scheduled { due, receipt });
         Ok(())
     }
 
     /// Writes the follow-up calls of an effect. They are exempt from the limit on calls in flight, because
-    /// the calls in flight may be waiting for that effect.
+    /// the calls in flight may be waiting for that effect. Fails with `Busy` if they must wait for a
+    /// scheduled call.
     pub(crate) fn append_follow_ups(
         &self,
         calls: &[OwnCall],
         arrived: Instant,
     ) -> Result<Receipt, CallError> {
         let mut inner = lock(&self.inner);
-        // A service that is stopping accepts no calls, and fires no more timers either.
+        // A service that is stopping accepts no calls, and fires no more timers either. Follow-up calls then
+        // don't wait for scheduled calls, which would never be written.
         let fires_timers = inner.accepts_calls;
         // Scheduled calls that were due by the time `arrived` go first.
         if fires_timers && inner.is_overtaking(Some(arrived), self.processed()) {
@@ -118,8 +134,8 @@ impl<R> Gate<R> {
         inner.publish_own(calls)
     }
 
-    /// Writes either messages from another service, or other entries of channels. Fails with `Busy` while a
-    /// backup holds the channels.
+    /// Writes either messages from another service, or other entries of channels, such as deliveries. Fails
+    /// with `Busy` while a backup keeps the entries of channels out of the log.
     ///
     /// Unlike clients' calls, these entries are accepted while a channel is full, because services that send
     /// to each other could otherwise deadlock.
@@ -182,7 +198,8 @@ impl<R> Gate<R> {
         for (entry, caller) in closes {
             // Every entry is a `Close`. `Open` is only here to make the pattern complete.
             let (SessionEntry::Close { client, .. } | SessionEntry::Open { client }) = entry;
-            // End the connection first, so that none of its calls follows the closing entry.
+            // Closing the mailbox ends the client's connection. Do that first, so that none of the
+            // connection's calls follows the closing entry.
             if let Some(mailbox) = inner.connections.remove(client) {
                 mailbox.close();
             }

@@ -40,7 +40,8 @@ impl Reader {
 
     fn work(&self) {
         while let Some(job) = self.next() {
-            // A job that panics drops its promise, which fails its caller. The other jobs must still run.
+            // Catch a panic, so that the other jobs still run. The job's caller gets an error, because the
+            // panic drops the promise through which the job would have sent its result.
             drop(catch(job));
         }
     }

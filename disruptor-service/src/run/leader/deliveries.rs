@@ -1,4 +1,7 @@
 //! The leader's work for the channels on which it sends: it logs their deliveries, and limits their backlogs.
+//!
+//! A *delivery* is an entry which says how many messages a receiver has confirmed. Applying it removes those
+//! messages from the outbox. The `Gate` admits calls and other entries to the service's log.
 
 use std::time::{Duration, Instant};
 
@@ -20,11 +23,12 @@ pub(crate) struct DeliveryWriter {
 }
 
 impl DeliveryWriter {
-    /// Logs how many messages the receivers have confirmed, if that is due. While a channel is full, it also
-    /// makes the gate refuse the calls of clients.
+    /// Logs how many messages the receivers have confirmed, if that is due. It also makes the gate refuse the
+    /// calls of clients while a channel is full, and admit them again once none is.
     pub(crate) fn write<R>(&mut self, gate: &Gate<R>, ports: &Ports, max_backlog: usize) {
         let refusal = ports.channels.refusal(max_backlog);
         let is_channel_full = refusal.is_some();
+        // Only a logged delivery makes room in a full channel, so don't wait for the interval then.
         let is_due = is_channel_full || self.written_at.is_none_or(|at| at.elapsed() >= DELIVERED_INTERVAL);
         gate.refuse_clients(refusal);
         // The previous entries must be processed or lost before new ones are written.
@@ -35,13 +39,15 @@ impl DeliveryWriter {
     }
 
     /// Logs the confirmed deliveries, and returns the sequence after those entries. Returns `None` if there
-    /// are none, or if the log refuses them. The next round then tries again.
+    /// are none, or if the log refuses them. Refused deliveries aren't forgotten: the next call tries them
+    /// again.
     pub(crate) fn write_now<R>(&mut self, gate: &Gate<R>, ports: &Ports) -> Option<Sequence> {
         let confirmations = ports.channels.confirmations();
         if confirmations.is_empty() {
             return None;
         }
-        // Each entry also serves as proof of how far the stages have got.
+        // Each entry also records that the stages have handled all entries below `handled`.
+        // `is_handled_in_log` later takes that as proof.
         let handled = gate.processed();
         let mut entries = Vec::new();
         for (target, count) in &confirmations {
