@@ -1,4 +1,7 @@
 //! Reads all files of a stream in small steps, to find damage while a good copy still exists.
+//!
+//! A stream's *findings* hold its known damage, and count the reports of damage from all readers. A pass that
+//! finds nothing clears the known damage, but only if that count hasn't changed during the pass.
 
 use std::ops::Range;
 use std::sync::{Arc, Weak};
@@ -88,6 +91,7 @@ impl Scrub {
     #[must_use]
     pub fn new(stream: &Stream) -> Self {
         let core = stream.core();
+        // Parts are taken from the end, so the consumers' files are read first, and the events last.
         let mut parts = vec![Part::Events, Part::DeadLetters, Part::Timers];
         parts.extend(core.consumers.all().iter().map(|named| Part::Consumer(named.name.clone())));
         Self { core: Arc::downgrade(core), parts, events: None, reports: core.findings().reports() }
@@ -96,9 +100,11 @@ impl Scrub {
     /// Continues a pass whose stream has been closed and opened again.
     pub fn resume(&mut self, stream: &Stream) {
         self.core = Arc::downgrade(stream.core());
-        // A pass clears the known damage only if the stream's count of damage reports still equals `reports`.
-        // The reopened stream counts from 0, and its reports may be about parts that this pass won't repeat.
+        // A clean pass clears the known damage only if the stream's count of damage reports still equals
+        // `reports`. The reopened stream counts from 0. Use 0 and not its current count, because a report
+        // since the reopening may be about a part that this pass has already read.
         self.reports = 0;
+        // The reader belongs to the old journal. The next step opens a new one at the same event.
         if let Some(events) = &mut self.events {
             events.follow = None;
         }
@@ -128,8 +134,9 @@ impl Scrub {
         match stepped {
             // The pass goes on.
             Ok(Some(_)) => {}
-            // The pass is complete, and has found nothing. But a consumer's file that was torn when the
-            // stream opened must still be reported.
+            // The pass is complete and has found nothing, so `conclude` clears the known damage, unless there
+            // was a new report meanwhile. One kind of damage is still reported: a consumer's file of which
+            // one copy was unreadable when the stream opened.
             Ok(None) => core.findings().conclude(self.reports, core.consumers.torn_file()),
             Err(error) => {
                 if let Some(damage) = error.damage() {
@@ -145,13 +152,16 @@ impl Scrub {
         let scrubbed = match part {
             Part::Consumer(name) => Scrubbed::without_events(core.consumers.scrub(name)?),
             Part::Timers => {
+                // A damaged timer file is rewritten. The fence prevents that write if the stream has been
+                // closed, and opened by another owner.
                 let bytes = core.consumers.fence.guard(|| core.timers.scrub(core.findings()))?;
                 Scrubbed::without_events(bytes)
             }
             Part::DeadLetters => Scrubbed::without_events(self.read_dead_letters(core)?),
             Part::Events => self.read_events(core)?,
         };
-        // Events and dead letters may take several steps, and any other part takes one.
+        // Events and dead letters may take several steps, and `self.events` holds what is left of them. Any
+        // other part takes one step.
         let needs_more_steps = self.events.as_ref().is_some_and(|events| !events.left.is_empty());
         if !needs_more_steps {
             self.events = None;
@@ -172,7 +182,8 @@ impl Scrub {
         let tail = core.tail();
         let events = match &mut self.events {
             Some(events) => {
-                // A stream that was opened again may be shorter.
+                // The stream may have been opened again since the last step, and may now be shorter.
+                // `durable` is the end of the events in the journal's files.
                 events.left.end = events.left.end.min(tail.durable());
                 events
             }
@@ -180,7 +191,8 @@ impl Scrub {
         };
         match events.read(&tail) {
             Ok(scrubbed) => Ok(scrubbed),
-            // This needn't be damage: retention may have removed the events.
+            // This needn't be damage: a scrub doesn't hold retention back, so retention may have removed the
+            // events. Try again from the oldest retained event.
             Err(_) => events.read_retained(core, &tail),
         }
     }
@@ -242,6 +254,7 @@ impl Stream {
         }
         let mut stored = backup::Events::of(self, events);
         let mut batch = Batch::default();
+        // Compute the checksum as a scrub does, so that it can be compared with a step's checksum.
         let mut scrubbed = Scrubbed::default();
         while stored.read(&mut batch, 64 << 10)? {
             for event in batch.iter() {

@@ -28,7 +28,8 @@ const MIN_FREE_BYTES: u64 = 1 << 20;
 #[derive(Debug, Default)]
 pub(super) struct Room {
     pub(super) uses_reserve: bool,
-    /// The leader's oldest event, until the stream is next opened.
+    /// The sequence of the leader's oldest event, as `seek` has learned it. The next `apply` uses it, and
+    /// resets it to 0.
     released: Sequence,
 }
 
@@ -36,7 +37,8 @@ fn space(directory: &Path) -> Option<DiskSpace> {
     DiskSpace::measure(directory, Options::LEAVE_FREE_BYTES)
 }
 
-/// Whether the disk's free space is at least one and a half times the reserve, or is unknown.
+/// Whether the disk's free space is at least one and a half times the reserve, which is the space that a
+/// stream normally leaves free. Also true if the free space is unknown.
 fn has_room(directory: &Path) -> bool {
     space(directory).is_none_or(|it| it.has_room_for(0))
 }
@@ -52,23 +54,29 @@ async fn oldest_event_of_leader(rpc: &Rpc, term: u64) -> Option<Sequence> {
 impl Room {
     /// Adds to the stream's options what `seek` has decided about a full disk.
     pub(super) fn apply(&mut self, options: Options, directory: &Path) -> Options {
-        // Retention may remove the events that the leader has removed.
+        // Let retention remove the events that the leader has removed, even if this replica's consumer groups
+        // still seem to need them. Their progress can't be replicated while the disk is full. The value
+        // applies to this opening only, and 0 releases nothing.
         let oldest_of_leader = std::mem::take(&mut self.released);
         let options = options.release_before(oldest_of_leader);
         if self.uses_reserve
             && let Some(space) = space(directory)
         {
-            // Events may fill most of the reserve, which is the space that a stream normally leaves free.
+            // Events may fill most of the reserve, which is the space that a stream normally leaves free. A
+            // small part stays free for checkpoints and the progress of groups.
             return options.leave_free(MIN_FREE_BYTES.min(space.reserve_bytes / 4));
         }
         options
     }
 
-    /// Decides how to get disk space after the journal has failed. If a leader serves, the next opening lets
-    /// retention remove the events that the leader has removed. If none serves, the replica uses its reserve.
-    /// The stream must still be open, so that its retention runs meanwhile.
+    /// Decides how to get disk space after the journal has failed. `apply` carries the decision out when the
+    /// stream is next opened. If a leader serves, which means that it accepts events, retention may then
+    /// remove the events that the leader has removed. If none serves, the replica uses its reserve.
+    ///
+    /// Call this while the stream is still open, so that its retention runs during the wait in here.
     pub(super) async fn seek(&mut self, rpc: &Rpc, lease: Duration) {
-        // The sleep sets a minimum duration, which gives retention time to run.
+        // Listen for the heartbeat of a serving leader, for up to half of `lease`. The sleep makes this take
+        // at least `RETRY_DELAY`, which gives retention time to run.
         let (serving, ()) = tokio::join!(rpc.serving_term(lease), tokio::time::sleep(RETRY_DELAY));
         match serving {
             Ok(Some(TermBeat { term, .. })) => {

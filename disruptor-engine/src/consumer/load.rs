@@ -1,4 +1,9 @@
 //! Finds a consumer's next batch, in memory or in the journal's files.
+//!
+//! The *window* is the stream's cache of recent batches. It is filled only while a consumer is *live*, which
+//! means that the consumer has caught up. A stream with a write-ahead log, such as Raft's, also has
+//! `unwritten`: the batches that are in that log but not yet in the journal. `follow` is the consumer's
+//! reader of the journal's files.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -12,13 +17,15 @@ use crate::ConsumeError;
 const READ_BYTES: usize = 64 << 10;
 
 impl Consumer {
-    /// Asks the journal's thread to keep new batches in memory, and to sync them at once. Also closes
-    /// `follow`, the reader of the journal's files.
+    /// Called when the consumer has caught up. Asks the journal's thread to keep new batches in memory, and
+    /// to sync them at once. Also closes `follow`, the reader of the journal's files, since the next events
+    /// will come from memory.
     pub(crate) fn go_live(&mut self) {
         if !self.is_live {
             self.is_live = true;
             // Relaxed: consumers read a batch from the files if it wasn't copied into memory.
             self.core.live_consumers.fetch_add(1, Ordering::Relaxed);
+            // Start any sync that was being delayed, because this consumer now waits for those events.
             self.core.hurry();
         }
         self.follow = None;
@@ -29,14 +36,16 @@ impl Consumer {
         self.follow.is_some()
     }
 
-    /// Loads a batch with the next event into `batch`. That event must be below the consumer's limit.
+    /// Makes `batch` hold the consumer's next event. The caller must have checked that this event is below
+    /// the consumer's `limit`, so that it exists and may be read.
     pub(crate) fn load(&mut self) -> Result<(), ConsumeError> {
         let sequence = self.next;
         if self.batch.get(sequence).is_some() {
             return Ok(());
         }
-        // A batch moves from `unwritten` to the window and the journal's files. Search in that order, so that
-        // a batch that moves meanwhile isn't missed.
+        // With a write-ahead log, a batch stays in `unwritten` until the journal has it. It then moves to the
+        // window, which caches recent batches, and to the journal's files. Search in that order, so that a
+        // batch that moves meanwhile isn't missed.
         let unwritten = self.core.unwritten.as_ref().and_then(|unwritten| unwritten.find(sequence));
         if let Some(batch) = unwritten.or_else(|| self.core.window.find(sequence)) {
             self.batch = batch;
@@ -49,6 +58,7 @@ impl Consumer {
     /// Loads a batch with the next event from the journal's files.
     fn load_from_files(&mut self) -> Result<(), ConsumeError> {
         let sequence = self.next;
+        // An error is handled below, and only if the event wasn't loaded.
         let read_result = self.read_with_retry();
         if self.batch.get(sequence).is_some() {
             return Ok(());
@@ -69,7 +79,8 @@ impl Consumer {
         if self.batch.get(self.next).is_some() {
             return Ok(());
         }
-        // The open files belong to a journal that has failed and was reopened since.
+        // The event exists, so the open files must belong to a journal that has failed and was reopened
+        // since. Without `follow`, `read` opens the current files.
         self.follow = None;
         self.read()
     }
@@ -86,6 +97,7 @@ impl Consumer {
     /// Stops asking the stream to keep new batches in memory for this consumer, if the consumer is so far
     /// behind that it reads from the files anyway.
     fn stop_being_live_if_far_behind(&mut self) {
+        // Far behind means by more events than the stream's queue holds, which is `options.ring`.
         if self.is_live && self.readable() - self.next > self.core.options.ring as Sequence {
             self.is_live = false;
             self.core.live_consumers.fetch_sub(1, Ordering::Relaxed);
@@ -97,6 +109,8 @@ impl Consumer {
         if self.follow.as_ref().is_some_and(|follow| follow.next_sequence() == self.next) {
             return Ok(());
         }
+        // On a replica, the files may still have events that the leader's retention has removed. Readers must
+        // not get those.
         if self.next < self.core.first_visible() {
             return Err(ConsumeError::Gone { wanted: self.next, first: self.core.first_sequence()? });
         }
@@ -124,8 +138,10 @@ impl Consumer {
                     break;
                 }
             }
-            // Mark the rest of the journal's frame as belonging together with this event. Any frame may hold
-            // a conditional append, whose events must stay together.
+            // A frame is one checksummed record of the journal, and may hold several events. They may come
+            // from a conditional append, which must be stored whole or not at all. The files don't say
+            // whether they do, so mark the rest of every frame as joined to this event. Replication then
+            // doesn't split them.
             let just_read = batch.end() - 1;
             batch.join(just_read..follow.frame_end());
         }

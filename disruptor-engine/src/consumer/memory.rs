@@ -17,6 +17,7 @@ impl Consumer {
     /// Returns the size of this consumer's buffers. A batch that the stream still caches isn't included.
     #[must_use]
     pub fn held_bytes(&self) -> usize {
+        // The window is the stream's cache of recent batches. It accounts for their memory itself.
         let is_cached =
             self.core.window.find(self.batch.first()).is_some_and(|it| Arc::ptr_eq(&it, &self.batch));
         let batch = if is_cached { 0 } else { self.batch.held_bytes() };

@@ -8,6 +8,13 @@
 //! have got the sequence of a lost one. The signal therefore also keeps the losses. A loss is recorded before
 //! any of its sequences is used again, so a waiter that reads the committed sequence first and the losses
 //! last never takes another event's commit for its own.
+//!
+//! A *loss* is a failure of the journal, which loses the events from some sequence on. The journal is then
+//! reopened. An *epoch* is the time between two such failures, and its number is the count of earlier
+//! failures.
+//!
+//! There are two kinds of waiters. Async tasks that wait for the commit of one event are in `commits`. All
+//! other threads and tasks listen on `moved`.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
@@ -112,6 +119,8 @@ impl Signal {
         // Relaxed: whatever must follow the loss, such as the next queue or a commit, is ordered after this.
         self.has_losses.store(true, Ordering::Relaxed);
         drop(losses);
+        // It is now known which events are lost, which ends the state that `doubt` has set.
+        //
         // Relaxed: the flag guards no other data, and `wake` orders it before a waiter's next check.
         self.is_in_doubt.store(false, Ordering::Relaxed);
         self.wake();
@@ -165,6 +174,8 @@ impl Signal {
         self.moved.notify(usize::MAX);
         let mut commits = lock(&self.commits);
         if !commits.waiting.is_empty() {
+            // This removes all entries, even of tasks that will go on waiting. The new round tells those
+            // tasks to register again.
             commits.round += 1;
             let woken = std::mem::take(&mut commits.waiting);
             drop(commits);
@@ -266,6 +277,7 @@ pub(crate) fn wait<T>(
             None => listener.wait(),
             Some(deadline) => {
                 if listener.wait_deadline(deadline).is_none() {
+                    // The deadline has passed. Check a last time, in case the change came just before it.
                     return check();
                 }
             }

@@ -33,7 +33,8 @@ pub(crate) struct Sample {
     /// Details of each stage, in the same order as in the status.
     pub(super) stages: Vec<StageSample>,
     pub(super) limits: AlertLimits,
-    /// Whether the `counts` of its stages are kept.
+    /// Whether its stages count their events by outcome, such as passed or filtered. If not, the metrics omit
+    /// those `counts`.
     pub(super) has_counts: bool,
     /// Whether the source is a served pipeline that isn't open. In that case, only its name and state are
     /// known.
@@ -54,7 +55,8 @@ pub(super) struct StageSample {
 }
 
 impl StageSample {
-    /// Returns all latencies since the stage started, if they are measured.
+    /// Returns all latencies since the stage started, if they are measured. They come from the stage's
+    /// supervisor, or from the log for a service's built-in stages `journal` and `replicate`.
     pub(super) fn histogram(&self) -> Option<&LatencyHistogram> {
         self.supervised.as_ref().map(|status| &status.histogram).or(self.log_latencies.as_ref())
     }
@@ -74,7 +76,8 @@ impl Source for Hosted {
     fn sample(&self, _: &str) -> Sample {
         let status = self.pipeline.report();
         let is_service = status.service.is_some();
-        // A service's declared stages come last in the list. They have no supervisor, so pad with `None`.
+        // Pair each stage with the status from its supervisor. A service's declared stages come last in
+        // `status.stages`. They have no supervisor, so pad with `None`.
         let supervised = self.pipeline.supervised().into_iter().map(Some).chain(std::iter::repeat(None));
         let stages = status.stages.iter().zip(supervised);
         let stages = stages.map(|(stage, supervised)| sample_stage(self, stage, supervised, is_service));
@@ -91,6 +94,7 @@ impl Source for Hosted {
     }
 
     fn directory(&self) -> Option<PathBuf> {
+        // The stream's directory is inside the pipeline's, which also has the files of its stages and inputs.
         self.pipeline.stream().directory().parent().map(PathBuf::from)
     }
 
@@ -110,16 +114,18 @@ fn sample_stage(
         Some(StageDefinition::Http(stage)) => Some(without_secrets(&stage.url)),
         _ => None,
     };
+    // A reading holds the figures from which the engine decides whether a stage is stuck, lagging or failing.
     let reading = Reading {
         position: stage.position,
         lag: stage.lag,
         waiting: stage.waiting,
         latency: stage.latency.map(Duration::from_secs_f64),
-        // Never report a single stage as paused. If its thread has exited while the pipeline is
-        // running, that must raise an alert.
+        // The supervisor's status counts a stage whose thread has exited as paused, and a paused stage raises
+        // no alert. But if that happens while the pipeline is running, it must raise one.
         is_paused: false,
         ..supervised.as_ref().map(Reading::from).unwrap_or_default()
     };
+    // This is `Some` only for a service's built-in stages `journal` and `replicate`, which its log measures.
     let log_latencies = if is_service { log_latencies(stage, hosted.pipeline.stream()) } else { None };
     StageSample { reading, supervised, target, log_latencies }
 }

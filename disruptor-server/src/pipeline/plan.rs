@@ -21,8 +21,12 @@ pub(super) struct Plan {
 }
 
 impl Plan {
+    /// Validates a definition, compiles its filters and maps, and orders its stages. Returns all problems
+    /// that it finds, and not just the first.
     pub(super) fn new(definition: &Definition, kinds: &StageKinds) -> Result<Self, Vec<Problem>> {
         let mut problems = definition::problems(definition);
+        // Refuse whatever would write to a service's pipelines, or what a service can't use. The targets are
+        // the pipelines that this definition's stages publish to.
         problems.extend(kinds.services.problems(definition, &stages::targets(definition)));
         for (name, input) in &definition.inputs {
             let place = format!("/inputs/{name}");
@@ -69,8 +73,9 @@ impl Plan {
             options = options.idle(policy.clone());
         }
         let name = definition.name.as_str();
-        // `attach` refuses a queue that exceeds the memory budget. If it gets the name of an existing
-        // pipeline, it shrinks the queue instead.
+        // `attach` makes the stream's memory count against the pipeline's account. If the queue exceeds the
+        // memory budget, it fails for a new pipeline or a new size. If it gets the pipeline's name, it
+        // shrinks the queue instead, so that the existing events stay available.
         let existing_name = has_this_size.then_some(name);
         crate::memory::attach(options, kinds.memory().account(name), existing_name)
             .map_err(|problem| vec![problem])
@@ -86,12 +91,15 @@ impl Plan {
         self.view_of(self.flow.before(stage).chain(Some(stage)))
     }
 
+    /// Returns a view, which applies filters and maps to an event in order. It has those of the named stages
+    /// that are filters or maps.
     fn view_of<'a>(&self, names: impl Iterator<Item = &'a str>) -> View {
         View::new(names.filter_map(|name| self.pure.get(name).cloned()).collect())
     }
 }
 
-/// Finds stages in the examples that the pipeline doesn't have.
+/// Returns a problem for each stage that the definition's examples name, but that the pipeline doesn't have.
+/// An example lists the events that each stage `passes` and `refuses`.
 fn example_problems(definition: &Definition, flow: &Flow) -> Vec<Problem> {
     let mut problems = Vec::new();
     for (index, example) in definition.examples.iter().enumerate() {
@@ -114,7 +122,10 @@ fn own_options(definition: &Definition, flow: &Flow) -> Options {
     let mut options = Options::new()
         .ring(definition.size.unwrap_or(DEFAULT_QUEUE_SLOTS))
         .wait(definition.wait_strategy.unwrap_or_default().into());
-    // Stages can't publish to a service's pipelines, where such an id would be a caller's key.
+    // A stage that routes events to this pipeline gives them ids with this prefix, and may send them again
+    // after a crash. Keep those ids beyond retention, so that the duplicates are still recognized. Stages
+    // can't publish to a service's pipelines, where an id with this prefix would be a caller's idempotency
+    // key.
     if definition.service.is_none() {
         options = options.keep_ids(stages::ROUTED_ID_PREFIX);
     }
@@ -124,6 +135,7 @@ fn own_options(definition: &Definition, flow: &Flow) -> Options {
     if let Some(size) = definition.max_event {
         options = options.max_event(size.0 as usize);
     }
+    // Each stage is a named consumer of the stream, which makes it wait for its upstream stages.
     if let Some(order) = flow.consumers() {
         options = options.order(order);
     }

@@ -1,4 +1,9 @@
 //! The ends of all channels of a service, in a run and in a snapshot.
+//!
+//! The sending end is an *outbox*, which holds the messages for one *target*, the receiving service. The
+//! receiving end is an *inbox*, which is only the position after the last accepted message. A *courier* on
+//! the sender's leader carries the messages across. A *delivery* is an entry in the sender's log that says
+//! how many messages the target has confirmed. Only that entry removes them from the outbox.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Mutex;
@@ -100,8 +105,12 @@ pub(crate) struct ChannelPorts {
 }
 
 impl ChannelPorts {
+    /// Replaces all inboxes and outboxes with those of a snapshot. `targets` are the ones that this build
+    /// declares.
     pub(crate) fn restore(&self, saved: SavedChannels, targets: &[Target]) {
         let SavedChannels { inboxes, mut outboxes } = saved;
+        // A snapshot has no outbox for a target that never got a message, but `send` expects one for each
+        // declared target.
         for target in targets {
             outboxes.entry(target.name.to_owned()).or_default();
         }
@@ -121,7 +130,8 @@ impl ChannelPorts {
     /// Moves the sender's inbox past a message, if it is the next one. Returns whether it was. `input` is the
     /// message, and `end` is the position after it.
     pub(crate) fn accept(&self, sender: &str, end: Position, input: &[u8]) -> bool {
-        // A position counts and hashes all earlier messages, and holds the time of the last one.
+        // A position counts and hashes all earlier messages, and holds the time of the last one. So adding
+        // this message to the inbox's position gives `end` only if the inbox is directly before the message.
         let message_time = end.time;
         let is_next_message = |inbox: Position| inbox.after(message_time, input) == end;
         self.move_inbox(sender, end, is_next_message)
@@ -174,6 +184,8 @@ impl ChannelPorts {
         let outboxes = lock(&self.outboxes);
         let mut confirmations = Vec::new();
         for (target, progress) in lock(&self.progress).iter() {
+            // A logged delivery removes its messages from the outbox, so the number of the outbox's first
+            // message is the count that is already logged.
             let logged_as_delivered = outboxes[target].start().next;
             if progress.confirmed > logged_as_delivered {
                 confirmations.push((target.clone(), progress.confirmed));
@@ -201,14 +213,19 @@ impl ChannelPorts {
         refusal
     }
 
+    /// Returns the status of each outgoing channel that this build declares, or that still has messages.
     pub(crate) fn status(&self, targets: &[Target], max_backlog: usize) -> Vec<ChannelStatus> {
         let outboxes = lock(&self.outboxes);
         let progress = lock(&self.progress);
         let mut channels = Vec::new();
         for (target, outbox) in outboxes.iter().filter(|(name, outbox)| is_in_use(name, outbox, targets)) {
             let Progress { confirmed, problem } = progress.get(target).cloned().unwrap_or_default();
+            // Messages are numbered from 0, and the outbox holds those whose delivery isn't logged yet. So
+            // the numbers at its two ends are counts.
             let sent = outbox.end().next;
             let logged_as_delivered = outbox.start().next;
+            // `confirmed` may be ahead of the log. But only the leader's courier sets it, so it is 0 on a
+            // standby and at the start of a run.
             let delivered = confirmed.max(logged_as_delivered);
             channels.push(ChannelStatus {
                 target: target.clone(),

@@ -48,12 +48,15 @@ impl Pace {
     pub(super) fn next_turn(&mut self, role: Role, clock: impl FnOnce() -> Instant) -> Turn {
         let bulk = Turn { max_entries: BULK_ENTRIES, yields: false };
         match role {
+            // Small batches release their replies early, so callers send new calls while the stages work.
             Role::Live { has_effects: false } => Turn { max_entries: LIVE_ENTRIES, yields: false },
+            // An effect may write once for each batch, and a replay has a backlog, so both get large batches.
             Role::Live { has_effects: true } | Role::Replaying => bulk,
             Role::Standby => {
                 let now = clock();
-                // A standby yields, so that it doesn't delay the threads that replicate. It stops doing so
-                // once it has been behind for too long, counted from its first turn after `note_caught_up`.
+                // A standby yields, so that it doesn't delay the threads that replicate. Yielding can take
+                // long, so the standby stops once it has been behind for `MAX_YIELDING_TIME`. That time
+                // counts from its first turn after `note_caught_up`.
                 let behind_since = *self.behind_since.get_or_insert(now);
                 if now - behind_since < MAX_YIELDING_TIME {
                     Turn { max_entries: STANDBY_ENTRIES, yields: true }
@@ -64,6 +67,8 @@ impl Pace {
         }
     }
 
+    /// Records that no entries are waiting for the feeder. A standby that had stopped yielding then yields
+    /// again.
     pub(super) fn note_caught_up(&mut self) {
         self.behind_since = None;
     }

@@ -15,7 +15,8 @@ use crate::stored::outputs::Produced;
 use crate::stored::replies::Replies;
 
 const FORMAT: u32 = 1;
-/// A build without channels would ignore a further part, and lose its messages.
+/// The format of a snapshot that has channels. A build without channels rejects this number. Under `FORMAT`,
+/// it would ignore the part with the channels, and lose their messages.
 const FORMAT_WITH_CHANNELS: u32 = 2;
 const NO_SESSION: u64 = u64::MAX;
 
@@ -47,7 +48,8 @@ pub(crate) struct Saved {
     pub(crate) bytes: Vec<u8>,
 }
 
-/// An input, and the id and the worker of each shard that it reaches.
+/// An input, and the id and the worker of each shard that it reaches. A later build routes the input again,
+/// to notice if it computes other shard keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Sample {
     pub(crate) input: Vec<u8>,
@@ -101,7 +103,8 @@ enum Part {
 }
 
 impl Snapshot {
-    /// Creates a snapshot. It leaves out the empty parts, which belong to new stages that haven't started.
+    /// Creates a snapshot without samples, clients, sessions or channels. It leaves out the empty `states`,
+    /// which belong to new stages that haven't started.
     pub(crate) fn new(
         cursor: Cursor,
         produced: Produced,
@@ -149,6 +152,7 @@ impl Snapshot {
     fn encode_head(&self) -> Vec<u8> {
         let Cursor { next, time, version } = self.cursor;
         let Produced { count, last } = self.produced;
+        // Without channels, keep the first format, so that a build that lacks channels can load the snapshot.
         let format = if self.channels.is_empty() { FORMAT } else { FORMAT_WITH_CHANNELS };
         let mut bytes = format.to_le_bytes().to_vec();
         bytes.extend(next.to_le_bytes());
@@ -167,11 +171,15 @@ impl Snapshot {
         for sample in &self.samples {
             sample.encode(into);
         }
+        // The parts have no tags, and only their order identifies them. So an empty part is written too if a
+        // later part has content.
         let last_part = self.last_part_with_content();
         if last_part >= Part::Clients {
             put_bytes(into, &self.clients);
         }
         if last_part >= Part::Sessions {
+            // The sessions' part begins with the caller and the session that the log's next entry may
+            // continue. An empty name stands for no caller.
             put_bytes(into, self.continued.caller.as_ref().map_or("", Caller::as_str).as_bytes());
             into.extend(self.continued.session.map_or(NO_SESSION, u64::from).to_le_bytes());
             put_bytes(into, &self.sessions);
@@ -266,7 +274,8 @@ impl Snapshot {
         Sessions::decode(&self.sessions, self.cursor.next).ok_or_else(unknown_format)
     }
 
-    /// Returns a hash of the states. It leaves out the stored replies, whose number depends on settings.
+    /// Returns a hash of the states, by which replicas and replays check that they have computed the same
+    /// states. It leaves out the stored replies, whose number depends on settings.
     pub(crate) fn hash(&self) -> u64 {
         self.states.iter().fold(0, |hash, saved| hashes::add(hash, &saved.bytes))
     }

@@ -6,6 +6,17 @@
 //!    address too. A response means that the name is taken. Without a response, the joining node assumes that
 //!    the entry is its own, from before a restart.
 //! 3. The joining node announces itself, and copies the member list.
+//!
+//! | term | meaning |
+//! |---|---|
+//! | seed | a configured address to join. In an attempt, the node whose member list is copied |
+//! | token | the random id of an attempt. Each response repeats the token of its request |
+//! | key | a hash of a node's name. Nodes with the same key have the same name |
+//! | namesake | another identity with this node's name: a different node, or this one before a restart |
+//! | session | a random id of a node's process, to which packets are addressed |
+//! | generation | orders the identities with the same name. All nodes prefer the highest |
+//! | standing | `Member`; `Dropped`, if declared dead; `Refused`, if its name is taken; or `Left` |
+//! | `swim` | the library for SWIM, the gossip protocol. `settle` performs the actions that it requests |
 
 use std::collections::HashSet;
 use std::net::SocketAddr;
@@ -85,7 +96,8 @@ impl Node {
         self.problem.as_ref()
     }
 
-    /// Returns whether the node is searching for other nodes.
+    /// Returns whether the node is searching for other nodes: it knows no other member, the cluster has
+    /// declared it dead, or its name is taken.
     pub(in crate::membership) fn is_searching(&self) -> bool {
         match self.standing {
             Standing::Member => self.swim.num_members() == 0,
@@ -96,6 +108,7 @@ impl Node {
 
     /// Sets the seeds' addresses. `seed_error` is the error of a seed that didn't resolve, if there is one.
     pub(in crate::membership) fn set_seeds(&mut self, seeds: Vec<SocketAddr>, seed_error: Option<Error>) {
+        // Greet new seeds in the next round, without waiting for the search interval.
         if self.seeds != seeds {
             self.seeds = seeds;
             self.next_search = self.now;
@@ -114,6 +127,7 @@ impl Node {
         self.attempt(address, Step::Greet, until)
     }
 
+    /// Starts an attempt at `step`, sends its first request, and returns its token.
     fn attempt(&mut self, address: SocketAddr, step: Step, until: Option<Duration>) -> u64 {
         let token = self.rng.random();
         self.attempts.insert(token, Attempt { address, step, next: self.now, began: self.now, until });
@@ -195,7 +209,8 @@ impl Node {
         self.greet(addresses);
     }
 
-    /// If this node is a member, greets a random node that is down and hasn't left.
+    /// If this node is a member, greets a random node that is down and hasn't left. That node may only have
+    /// been cut off, and the hello then lets the two parts of the cluster find each other again.
     fn greet_one_down(&mut self) {
         if self.standing == Standing::Member {
             let address = self.any_other(|member| member.state() == foca::State::Down && !member.id().left);
@@ -203,14 +218,16 @@ impl Node {
         }
     }
 
-    /// Drops the pipeline lists of the sessions that this node no longer knows.
+    /// Drops this node's copies of the pipeline lists of nodes that it no longer knows. Each node advertises
+    /// such a list, and the copies are stored by session, the id of the node's process.
     fn forget_unknown_copies(&mut self) {
         let mut known: HashSet<u64> = self.others().map(|(node, _)| node.session).collect();
         known.insert(self.identity().session);
         self.copies.forget_all_but(&known);
     }
 
-    /// If this node is a member, begins to copy the member list of a random other member.
+    /// If this node is a member, begins to copy the member list of a random other member, to repair any
+    /// updates that it has missed.
     fn sync_members(&mut self) {
         let count = self.swim.num_members();
         if self.standing != Standing::Member || count == 0 {
@@ -220,6 +237,7 @@ impl Node {
         let seed = self.swim.iter_members().nth(chosen).map(|member| member.id().clone());
         let Some(seed) = seed else { return };
         let until = Some(self.now + self.settings.probe_interval * HEAL_INTERVALS);
+        // This node is a member already, so the attempt skips the hello, and begins at its last step.
         self.attempt(seed.address, Step::Learn { seed, cursor: 0 }, until);
     }
 
@@ -273,6 +291,7 @@ impl Node {
                 let address = namesake.address;
                 self.send_hello(token, address);
             }
+            // Ask the seed for the part of its member list that follows `cursor`.
             Step::Learn { seed, cursor } => {
                 let to = seed.session;
                 let address = seed.address;
@@ -282,6 +301,7 @@ impl Node {
         }
     }
 
+    /// Encodes the content of a hello or a welcome. Only a welcome has a `namesake`.
     fn greeting(&self, token: u64, namesake: Option<Namesake>) -> Vec<u8> {
         let Settings { formats, packet_size, .. } = &self.settings;
         let node = self.identity().clone();
@@ -290,6 +310,7 @@ impl Node {
 
     fn send_hello(&mut self, token: u64, address: SocketAddr) {
         let greeting = self.greeting(token, None);
+        // The receiver's session isn't known yet, so it is 0.
         self.send(Kind::Hello, 0, address, &greeting);
     }
 
@@ -333,11 +354,14 @@ impl Node {
     pub(super) fn take_welcome(&mut self, content: &[u8]) -> Result<(), Refused> {
         let welcome = Greeting::read(content)?;
         let Some(attempt) = self.attempts.get(&welcome.token) else { return Ok(()) };
+        // The sender has this node's name, so that name is taken. The sender may be the seed itself, or the
+        // namesake that `Step::Check` has greeted.
         let has_same_name = welcome.node.key == self.identity().key;
         if has_same_name {
             self.end_with_name_taken(welcome.token, &welcome.node);
             return Ok(());
         }
+        // Hellos are resent, so an attempt may get several welcomes. Only the first one counts.
         let is_already_welcomed = !matches!(attempt.step, Step::Greet);
         if is_already_welcomed {
             return Ok(());
@@ -382,7 +406,8 @@ impl Node {
         }
     }
 
-    /// Whether this node keeps its name, although a running node has the same one.
+    /// Whether this node keeps its name, although the running node `namesake` has the same one. Only a member
+    /// can keep it. A member that knows other members always does.
     fn keeps_name(&self, namesake: &Identity) -> bool {
         let has_peers = self.swim.num_members() > 0;
         // Without peers, this node keeps the name only if it started first. A generation begins as the time
@@ -421,6 +446,8 @@ impl Node {
         if has_higher_generation && self.standing == Standing::Member {
             return;
         }
+        // Take a generation above both the current and the recorded one. A node that was dropped or refused,
+        // or that has left, needs a new identity even if nothing is recorded.
         let identity = self.identity().after(recorded.unwrap_or(0));
         let _ = self.swim.change_identity(identity, &mut self.effects);
         self.standing = Standing::Member;
@@ -428,8 +455,8 @@ impl Node {
 
     /// Adds `seed` to the members that this node knows, and announces this node to it.
     fn announce_to(&mut self, seed: &Identity) {
-        // Two seeds that have just started may not know each other. So if this node knows members already,
-        // they are told of this seed.
+        // If this node already knows other members, tell them of the seed. They may not know it, as when two
+        // seeds have both just started.
         let broadcast = self.swim.num_members() > 0;
         // These calls fail only if a packet can't hold two identities, which the minimum packet size rules
         // out.
@@ -461,6 +488,7 @@ impl Node {
         let all = self.known().chain([&own]);
         let mut rest: Vec<_> = all.filter(|member| member.id().key > cursor).collect();
         rest.sort_unstable_by_key(|member| member.id().key);
+        // What is left of a packet after its own overhead, the token and the cursor.
         let room = self.settings.packet_size - OVERHEAD_BYTES - PART_HEAD_BYTES;
         ListPart::fill(&rest, room)
     }
@@ -472,9 +500,11 @@ impl Node {
         let Some(Attempt { step: Step::Learn { cursor, .. }, .. }) = self.attempts.get_mut(&token) else {
             return Ok(());
         };
+        // `next` is the cursor for the following part, or 0 if there is none. `cursor` is the one that this
+        // node has last asked for.
         let is_last = next == 0;
         if !is_last && next <= *cursor {
-            // This part came late, and a copy of it has been applied already.
+            // Requests are resent, so a part may arrive twice. This one has been applied already.
             return Ok(());
         }
         *cursor = next;

@@ -1,5 +1,9 @@
 //! What a Raft log holds. openraft's own types are never serialized, so that its releases can't change our
 //! formats.
+//!
+//! A *group* here is a Raft group: the replicas of one stream, or of the list of pipelines. `Id`, `Ballot`,
+//! `Members` and `StoredEntry` are the serializable forms of openraft's `LogId`, `Vote`, `Membership` and
+//! `Entry`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -49,8 +53,9 @@ impl Key {
         Self { name: name.to_owned(), id }
     }
 
-    /// Returns a pseudo-random number for this disk, which breaks ties between candidates. It is the same on
-    /// all nodes, and differs between groups, which spreads their leaders.
+    /// Returns a pseudo-random number for the node with this data directory, which breaks ties between
+    /// candidates for leader. All nodes compute the same number. It differs between groups, which spreads
+    /// their leaders over the nodes.
     pub(crate) fn rank(&self, disk: DiskId) -> u64 {
         fastrand::Rng::with_seed(disk ^ self.id ^ u64::from(crc32c::crc32c(self.name.as_bytes()))).u64(..)
     }
@@ -104,7 +109,7 @@ pub(crate) struct Id {
 }
 
 impl Id {
-    /// Whether the leader with this vote has proposed the entry.
+    /// Whether the entry with this id was proposed by the leader that `vote` names, in the term of that vote.
     pub(crate) fn is_from(self, vote: Ballot) -> bool {
         self.term == vote.term && self.leader == vote.leader
     }
@@ -186,7 +191,8 @@ impl From<&Membership> for Members {
 
 impl From<Members> for Membership {
     fn from(Members { voters, all }: Members) -> Self {
-        // Only a replica without a log has no voters.
+        // `new` fails for members without voters. Only a replica without a log has such members, and it gets
+        // the empty membership.
         Self::new(voters, all).unwrap_or_default()
     }
 }
@@ -374,6 +380,7 @@ pub(crate) struct Applied {
     pub(crate) dead_letters: Sequence,
 }
 
+/// Appends the postcard encoding of `value` to `into`, and returns that buffer.
 pub(crate) fn encode(value: &impl Serialize, into: Vec<u8>) -> Vec<u8> {
     postcard::to_extend(value, into).expect("memory is the only limit")
 }

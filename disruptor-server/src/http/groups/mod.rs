@@ -60,6 +60,7 @@ impl From<GroupError> for ApiError {
     }
 }
 
+/// Returns the group with this name. If there is none, the error lists the groups that exist.
 pub(super) fn find_group(stream: &Stream, name: &str) -> Result<Group, ApiError> {
     stream.group(name).map_err(|error| match error {
         GroupError::Unknown { .. } => {
@@ -73,7 +74,8 @@ pub(super) fn find_group(stream: &Stream, name: &str) -> Result<Group, ApiError>
 /// Returns a pipeline whose groups this server may change.
 pub(super) fn find_writable(app: &App, name: &str) -> Result<Arc<Hosted>, ApiError> {
     let hosted = find_led(app, name)?;
-    // The groups of a service's outputs run on the service's leader.
+    // `find_led` has refused a standby of a replicated pipeline. The groups of a service's outputs run only
+    // on the service's leader, and `runs_stages` is false for those outputs on any other server.
     if hosted.pipeline.runs_stages() { Ok(hosted) } else { Err(PublishError::Standby.into()) }
 }
 
@@ -84,12 +86,15 @@ pub(super) async fn change<T: Send + 'static>(
     hosted: Arc<Hosted>,
     change: impl FnOnce(&Hosted) -> Result<T, ApiError> + Send + 'static,
 ) -> Result<T, ApiError> {
+    // Limit the threads that wait for this pipeline's groups, so that other pipelines still get threads.
     let permit = Arc::clone(&hosted.group_threads).acquire_owned().await;
     let service_log = find_service_log(app, &hosted)?;
     let run = move || {
+        // The thread owns the permit, because it goes on even if the request is cancelled.
         let _permit = permit;
         let result = change(&hosted)?;
-        // Only the groups of a service's outputs need this step. They are replicated through its log.
+        // The groups of a service's outputs are replicated through the service's log. Only they need this
+        // extra step.
         if let Some(log) = service_log
             && log.pipeline.spec().is_replicated()
         {
@@ -105,12 +110,13 @@ pub(super) async fn change<T: Send + 'static>(
 fn find_service_log(app: &App, hosted: &Hosted) -> Result<Option<Arc<Hosted>>, ApiError> {
     let definition = hosted.pipeline.spec();
     let Some(service) = &definition.service else { return Ok(None) };
-    // A service's log has the service's own name.
+    // A service has two pipelines. Its log has the service's own name, so the other one holds its outputs.
     let is_outputs = *service != definition.name;
     if is_outputs && app.cluster.is_some() { Ok(Some(find(app, service)?)) } else { Ok(None) }
 }
 
-/// Stores the groups of a service's outputs in the service's log, and waits until they are replicated.
+/// Stores the groups of a service's outputs as notes of the service's log, and waits until those notes are
+/// replicated.
 fn replicate_groups(log: &Stream, outputs: &Hosted) -> Result<(), ApiError> {
     export_groups(log, &outputs.pipeline).map_err(|error| ApiError::later(error.to_string()))?;
     if log.wait_for_notes(NOTES_TIMEOUT) { Ok(()) } else { Err(GroupError::Unconfirmed.into()) }
@@ -135,6 +141,8 @@ pub(crate) async fn maintain(pipelines: Weak<Pipelines>) {
         let maintain = move || {
             // Weak references let a pipeline close while the groups of other pipelines are maintained.
             let all: Vec<_> = pipelines.list().iter().map(Arc::downgrade).collect();
+            // Skip the outputs of services that another server leads, because their groups run on that
+            // server.
             let led = all.iter().filter_map(Weak::upgrade).filter(|it| it.pipeline.runs_stages());
             for hosted in led {
                 hosted.pipeline.stream().maintain_groups();
@@ -174,6 +182,7 @@ pub(super) async fn put_group(
     }
     let start = settings.start.unwrap_or_default();
     let options = options_of(settings);
+    // Don't fail yet: the role is needed only if the request changes the settings of an existing group.
     let admin_check = access.require(crate::Role::Admin);
     // A service's outputs are synced with a delay. Sync them now, so that `start` takes them into account.
     hosted.flush().await;

@@ -94,7 +94,7 @@ struct Page {
     memory: Reservation,
     writer: Writer,
     events: usize,
-    /// Why the last event was left out.
+    /// Why the last event was left out. The request fails with it only if the page has no events.
     obstacle: Option<Obstacle>,
 }
 
@@ -113,7 +113,10 @@ impl Obstacle {
 }
 
 impl Page {
+    /// Begins the body `{"events":[...],"lease":N}`, which `finish` completes.
     fn new(memory: Reservation, hosted: &Hosted) -> Self {
+        // Write each event as a whole JSON object, and not only its data. The page adds the commas itself.
+        // The data of a service's outputs is converted to JSON.
         let is_bare = false;
         let writer = Writer::new(Frame::Nothing, is_bare).converting(hosted.pipeline.output_as_json());
         Self { bytes: BytesMut::from("{\"events\":["), memory, writer, events: 0, obstacle: None }
@@ -141,6 +144,7 @@ impl Page {
     /// within `timeout`.
     fn try_reserve(&mut self, size: usize, timeout: Duration) -> bool {
         let is_reserved = size <= self.memory.bytes();
+        // A small response needs no reservation here, so that it never waits behind large requests.
         if is_reserved || size <= UNRESERVED_BYTES {
             return true;
         }
@@ -148,6 +152,7 @@ impl Page {
         if !self.memory.resize_within(rounded, timeout) {
             return false;
         }
+        // The budget has granted the memory, so allocate it.
         self.bytes.reserve(rounded - self.bytes.len());
         true
     }
@@ -169,9 +174,12 @@ impl Page {
         }
     }
 
+    /// Completes the body with the lease's number. The response keeps the page's memory reserved until it is
+    /// sent.
     fn finish(mut self, lease: u64) -> Response {
         self.append("],\"lease\":", lease, "}\n");
-        // Escaping may have made the text longer than the events.
+        // Set the reservation to the real size, even if the budget has no room. `add` has counted only the
+        // size of each new payload, and escaping may have made the text longer.
         self.memory.resize(self.bytes.len());
         let headers = [(CONTENT_TYPE, "application/json"), (CACHE_CONTROL, "no-store")];
         with_reservation(headers.into_response().into_parts().0, self.bytes.freeze(), self.memory)
@@ -188,6 +196,7 @@ impl Leased {
     /// Keeps the events from going back to the group, and returns the number of their lease. Returns `None`
     /// if there are no events.
     fn keep(mut self) -> Option<u64> {
+        // With `pulled` taken, `drop` has nothing to give back.
         let pulled = self.pulled.take()?;
         if pulled.is_empty() { None } else { Some(pulled.lease()) }
     }
@@ -201,8 +210,8 @@ impl Drop for Leased {
     }
 }
 
-/// Returns the filters and maps that come before a group. They give up if the server stops or the pipeline is
-/// deleted.
+/// Returns the filters and maps that come before a group. Their results aren't stored, so each pull runs them
+/// again. They use the memory of `account`, and give up if the server stops or the pipeline is deleted.
 fn view_of(app: &App, hosted: &Hosted, group: &Group, account: &Account) -> View {
     let mut view = hosted.pipeline.view_after(group.info().options.after.as_deref());
     if !view.is_empty() {
@@ -224,21 +233,28 @@ fn pull(
 ) -> Result<Leased, ApiError> {
     let is_service = is_log(hosted.pipeline.spec());
     let pulled = group.pull_with(max, &mut |event, attempt| {
+        // A service's log also holds the service's own entries, such as requests for snapshots. Workers get
+        // only the calls.
         if is_service && disruptor_service::is_internal(event) {
             return PullChoice::Skip;
         }
+        // Run the upstream filters and maps again. `see` returns the event with the maps' output as its data.
         match view.pass(event) {
             Passage::Passed => page.add(&view.see(*event), attempt),
+            // A filter drops the event.
             Passage::Stopped(_) => PullChoice::Skip,
-            // The stage had passed this event, so its definition has changed since.
+            // The stage didn't fail when it first handled this event, so its definition has changed since.
+            // `Fail` makes the event a dead letter.
             Passage::Failed(stage, reason) => {
                 PullChoice::Fail(format!("`{}` failed: {reason}", view.name(stage)))
             }
-            // The stage passed this event when the memory budget was larger, so the group must not skip it.
+            // The stage needs more memory than the budget allows. It passed this event when the budget was
+            // larger, so the group must not skip the event. `Stop` leaves it for a later pull.
             Passage::TooLarge(_, reason) => {
                 page.obstacle = Some(Obstacle::Filter(format!("event {}: {reason}", event.sequence)));
                 PullChoice::Stop
             }
+            // The server is stopping, or the pipeline is being deleted.
             Passage::Interrupted => PullChoice::Stop,
         }
     })?;
@@ -257,7 +273,10 @@ async fn lease(
     let cluster = app.cluster.clone();
     let run = move |hosted: &Hosted| {
         let leased = pull(hosted, group, max, view, &mut page)?;
-        // A former leader doesn't know which events its successor's workers have acknowledged.
+        // Confirm that this server still leads: a former leader doesn't know which events its successor's
+        // workers have acknowledged. On an error, dropping `leased` gives the events back to the group.
+        // `led_with` names the pipeline whose leader runs this group, which for a service's outputs is the
+        // service's log.
         if let Some(cluster) = cluster {
             let led = cluster.confirm_lead(led_with(hosted.pipeline.spec()));
             led.map_err(|error| ApiError::later(error.to_string()))?;
@@ -278,6 +297,8 @@ async fn pull_once(
 ) -> Result<(Option<u64>, Page), ApiError> {
     let account = hosted.pipeline.stream().memory().clone().with_client(caller.address);
     let page = Page::new(account.empty(Use::Requests), &hosted);
+    // A group is ready if a pull may return an event or an error. If it isn't, save the switch to a blocking
+    // thread.
     if !group.is_ready() {
         return Ok((None, page));
     }
@@ -295,7 +316,8 @@ enum NextStep {
 
 /// Decides how a request without events goes on. `deadline` is the end of its `wait`.
 fn next_step(app: &App, group: &Group, deadline: Instant) -> NextStep {
-    // While filters skip every event, the group stays ready, so the search needs a limit of its own.
+    // A group is ready while it may have an event to hand out, and the request then pulls again, even after
+    // `deadline`. If filters skip every event, that could go on and on, so `SEARCH_TIMEOUT` limits it.
     if app.is_stopping() || Instant::now() >= deadline + SEARCH_TIMEOUT {
         return NextStep::RespondEmpty;
     }
@@ -334,11 +356,13 @@ pub(in crate::http) async fn pull_events(
         // The pipeline is looked up in each round, so that a waiting worker doesn't keep it open.
         let hosted = find_writable(&app, &names.pipeline)?;
         let group = find_group(hosted.pipeline.stream(), &names.group)?;
+        // A service's outputs are synced with a delay. Sync them now, so that this pull can get them.
         hosted.flush().await;
         let (lease_number, mut page) = pull_once(&app, hosted, &group, &caller, max).await?;
         if let Some(lease_number) = lease_number {
             return Ok(page.finish(lease_number));
         }
+        // The page is empty. If that is because its first event got no memory, fail instead of waiting.
         if let Some(obstacle) = page.obstacle.take() {
             return Err(obstacle.into_failure(&app));
         }
@@ -346,7 +370,8 @@ pub(in crate::http) async fn pull_events(
             NextStep::RespondEmpty => return Ok(page.finish(NO_LEASE)),
             NextStep::PullAgain => {}
             NextStep::WaitForEvents => {
-                // A worker that has gone must not get events, or they would be stuck until their lease ends.
+                // Cancel this request if the worker closes its connection. Events that were leased to a
+                // worker that has gone would be stuck until their lease ends.
                 connection.end_when_closed();
                 tokio::select! {
                     () = group.wait_async() => {}

@@ -1,4 +1,9 @@
 //! What an input stores about its files. `docs/reference/formats.md` describes the format.
+//!
+//! A `Known` stands for a file's content, which may move to another name or inode when a log is rotated. An
+//! `Entry` is a file that the current scan has found. A *fingerprint* is the length of some content, with
+//! checksums of its first and last bytes. The *first release* is this program's first release, whose stored
+//! positions lack several fields.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::io;
@@ -94,7 +99,8 @@ struct FirstLines {
 }
 
 impl FirstLines {
-    /// Returns `None` if fewer than `count` lines end in these bytes.
+    /// Returns the length and the checksum of the first `count` lines of `start`, or `None` if fewer lines
+    /// end in these bytes.
     fn of(start: &[u8], count: usize) -> Option<Self> {
         let mut ends = (0..start.len()).filter(|at| start[*at] == b'\n');
         let bytes = ends.nth(count - 1)? + 1;
@@ -130,7 +136,8 @@ impl Known {
         differs(self.first_line, 1) || differs(self.first_two_lines, 2)
     }
 
-    /// Whether `entry`, whose first bytes are `start`, may be a short copy of this content.
+    /// Whether `entry`, whose first bytes are `start`, may be an incomplete copy of this content. After a
+    /// failover, the new leader may have only the beginning of a file that the former leader has read.
     pub(super) fn may_begin_with(&self, start: &[u8], entry: &Entry) -> bool {
         if let Some(begins_alike) = self.has_head(start) {
             return begins_alike;
@@ -158,6 +165,7 @@ impl Known {
     /// Returns the number of bytes at the start of the file whose events have all been handled. Publishing
     /// resumes after these bytes.
     pub(super) fn consumed(&self) -> u64 {
+        // A format that can't resume at an offset, such as CSV, keeps its progress in `replay` instead.
         self.offset.max(self.replay)
     }
 
@@ -174,6 +182,7 @@ impl Known {
 
     /// Whether `entry` starts with all the known bytes of this content.
     pub(super) fn is_continued_by(&self, entry: &Entry) -> io::Result<bool> {
+        // An empty head would match every file.
         let has_same_head = self.head_bytes() > 0 && self.has_head(entry.start()?) == Some(true);
         if !has_same_head {
             return Ok(false);
@@ -182,19 +191,23 @@ impl Known {
             Some(fingerprint) => entry.starts_with(fingerprint),
             // This program's first release stored no fingerprint, so only check that nothing was cut off.
             None => {
+                // `self.size` is the size on disk when the file was last read to its end.
                 let has_same_size_on_disk = entry.version.size == self.size;
                 Ok(has_same_size_on_disk || entry.fingerprint()?.length >= self.length())
             }
         }
     }
 
-    /// Records that the content is now in this file.
+    /// Records that the content is now in `entry`, and has this fingerprint. The entry may also be the same
+    /// file as before, which has grown.
     pub(super) fn move_to(&mut self, entry: &Entry, fingerprint: Fingerprint) -> io::Result<()> {
         let start = entry.start()?;
+        // The file may have grown since its length was measured. Keep the head within the bytes that the
+        // fingerprint covers.
         let head_bytes = start.len().min(fingerprint.length as usize);
         self.set_head(&start[..head_bytes]);
         if self.was_read_by_first_release(entry) {
-            // All of the content counts as read.
+            // Count all of the content as read, so that `consumed` returns its whole length.
             self.replay = fingerprint.length;
         }
         self.fingerprint = Some(fingerprint);
@@ -222,8 +235,9 @@ impl Known {
 
     /// Records that the file is present, with the name and the id of `entry`.
     pub(super) fn found_as(&mut self, entry: &Entry) {
-        // `is_replaced` says that another file has taken this file's name. That stays true if `entry` is just
-        // an open handle that still carries the old name.
+        // `is_replaced` says that another file has taken this file's name, and finding the file normally
+        // clears that. But a held entry is only an open handle of a file that has lost its name. If it still
+        // carries the old name, the flag must stay.
         let is_only_held_open = self.name == entry.name && entry.is_held();
         if !is_only_held_open {
             self.is_replaced = false;
@@ -238,8 +252,9 @@ impl Known {
     /// Counts the file's event with this index as published, because a restart has found it in the stream.
     pub(super) fn note_recovered(&mut self, index: u64, payload: &[u8]) {
         self.published = self.published.max(index + 1);
-        // Keep the checksum of the published events up to date, too. The file may have been corrected
-        // meanwhile, and is then recognized only by that checksum.
+        // Keep the checksum of the published events up to date, too. The user may have corrected an error in
+        // the file meanwhile, and the file is then recognized only by that checksum. The checksum covers the
+        // file's first events without a gap, so only the event directly after them can be added.
         let (covered_events, old_checksum) = self.published_checksum.unwrap_or_default();
         let is_next_event = index == covered_events;
         if is_next_event {
@@ -292,12 +307,14 @@ impl AllKnown {
     /// Fills in the fields that the first release didn't store. Call this before `published` changes, because
     /// `events` is derived from its stored value.
     pub(super) fn migrate(&mut self) {
+        // Only the first release stored no `origin`.
         let from_first_release = self.files.iter_mut().filter(|known| known.origin.is_empty());
         for known in from_first_release {
             known.origin.clone_from(&known.name);
             // A format such as CSV has no offset, so only `size` shows that the file was read to its end.
             let was_read_without_offset = known.offset == 0 && known.size > 0 && !known.is_invalid;
             if was_read_without_offset {
+                // Record that all of the file's bytes, and so all of its published events, were read.
                 known.replay = known.size;
                 known.events = known.published;
             }
@@ -326,13 +343,16 @@ impl AllKnown {
         let family = without_suffix(&known.origin).to_owned();
         let Some(schema) = self.take_newest_schema(&family, number) else { return false };
         let known = self.get(number).expect("it was just found");
+        // `schema` is what this file passes on to its own successor, and reading may replace it. `inherited`
+        // is what the decoder starts with, so that the file is always decoded in the same way.
         known.schema = Some(schema.clone());
         known.inherited = Some(schema);
         true
     }
 
-    /// Takes the schema away from the most recently modified file of `family` that has one. The file with the
-    /// number `heir` doesn't count.
+    /// Removes and returns the CSV schema of the most recently modified file of `family` that has one. A
+    /// family is a log and its rotations. The file with the number `heir`, which is to get the schema,
+    /// doesn't count.
     fn take_newest_schema(&mut self, family: &str, heir: u64) -> Option<Schema> {
         let files = &self.files;
         let families = self.families.get_or_insert_with(|| indices_by_family(files));
@@ -342,12 +362,14 @@ impl AllKnown {
         self.files[newest].schema.take()
     }
 
-    /// Adds a file, and returns its index.
+    /// Adds a record for the file `entry`, and returns its index. The record has no head or fingerprint until
+    /// `Known::move_to` is called.
     pub(super) fn add(&mut self, entry: &Entry) -> usize {
         let mut known = Known { number: self.next, origin: entry.name.clone(), ..Known::default() };
         known.found_as(entry);
         known.version = entry.version;
         self.next += 1;
+        // The cached index lacks the new file. It is rebuilt on its next use.
         self.families = None;
         self.files.push(known);
         self.files.len() - 1
@@ -355,6 +377,7 @@ impl AllKnown {
 
     /// Forgets the oldest of the files that no longer exist, until [`MAX_GONE_FILES`] of them are left.
     pub(super) fn forget(&mut self) {
+        // Removing files shifts the indices that this cache holds.
         self.families = None;
         let gone = self.files.iter().filter(|known| known.is_gone).count();
         let mut surplus = gone.saturating_sub(MAX_GONE_FILES);

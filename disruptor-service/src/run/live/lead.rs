@@ -1,4 +1,9 @@
 //! The live leader's periodic work: snapshots, checkpoints, and its own entries.
+//!
+//! A *run* lasts from a recovery to a failure or a stop. The service's supervisor thread calls `lead` in a
+//! loop, and each call is a *turn*. A *marker* is a slot that passes through the ring without an entry in the
+//! log. `work` is the number of calls and timer ticks that the collector has seen in this run. A *checkpoint*
+//! logs the hashes by which replicas detect a divergence, and stores the positions of the effects.
 
 use std::time::{Duration, SystemTime};
 
@@ -20,6 +25,8 @@ const SNAPSHOTS_PER_RETENTION_AGE: u32 = 4;
 impl<D: Declaration> Run<D> {
     /// Does the leader's periodic work. Returns how long to sleep.
     pub(super) fn lead(&mut self, backoff: &mut Backoff) -> Result<Duration, Failure> {
+        // This starts the timeouts of the latest calls. It returns true if a disk failure has lost an entry
+        // for which a caller may be waiting.
         if self.shared.gate.tend_callers() {
             // The marker makes the collector fail the lost calls, even if no further entry arrives.
             self.handle.send_marker();
@@ -30,9 +37,12 @@ impl<D: Declaration> Run<D> {
             // The run works, so a later failure is retried after the shortest delay.
             backoff.reset();
         }
+        // Log the messages that the channels' receivers have confirmed. While a channel is full, this also
+        // makes the gate refuse the calls of clients.
         self.deliveries.write(&self.shared.gate, &self.handle.ports, self.shared.config.max_backlog);
         let leading = Leading::new(&self.shared, &self.handle, &self.log);
-        // Each of these two writers gets a limit for the sleep, and returns it, or a shorter one.
+        // Log the service's own calls, which timers and effects have made, and then the sessions' entries.
+        // Each writer gets a limit for the sleep, and returns that limit or a shorter one.
         let max_sleep = self.own_calls.write(&leading, POLL_INTERVAL)?;
         self.sessions.write(&leading, max_sleep)
     }
@@ -50,6 +60,8 @@ impl<D: Declaration> Run<D> {
             return;
         }
         let work = ports.work.get();
+        // `commands.snapshot` is set by `Service::snapshot`, and to repeat a snapshot whose replay has
+        // failed.
         let is_wanted = self.is_snapshot_due(work) || lock(&shared.commands).snapshot;
         if is_wanted {
             self.log_snapshot_request(work);
@@ -60,6 +72,7 @@ impl<D: Declaration> Run<D> {
     }
 
     /// Returns the value of `work`, the count of this run's calls and ticks, at which a snapshot becomes due.
+    /// That is `snapshot_calls` more than at the last request for a snapshot.
     fn snapshot_due_at_work(&self) -> i64 {
         self.snapshot.work.saturating_add_unsigned(self.shared.config.snapshot_calls)
     }
@@ -84,14 +97,15 @@ impl<D: Declaration> Run<D> {
 
     /// Whether retention by age needs a new snapshot, so that it can remove old data.
     ///
-    /// It needs one even without new calls, because the two stored snapshots keep old data: both contain
-    /// replies, and the older one needs the log that follows it.
+    /// Retention needs new snapshots even without new calls. A service stores its last two snapshots, and
+    /// they keep old data on the disk: both contain replies, and the older one needs the log that follows it.
     fn is_snapshot_due_for_retention(&self) -> bool {
         let Some(age) = self.retention_age else { return false };
         let interval = (age / SNAPSHOTS_PER_RETENTION_AGE).max(CHECKPOINT_INTERVAL);
         let has_interval_passed = self.snapshot.at.elapsed() >= interval;
-        // Each run resets `snapshot.at`, so the interval may never pass if the service often restarts.
-        // The run's first snapshot is therefore also due if the stored one is too old.
+        // `self.snapshot.at` is the time of this run's last request, or else of the run's start. So the
+        // interval may never pass if the service often restarts. The run's first snapshot is therefore also
+        // due if the stored one is too old.
         let is_due_from_earlier_run = self.lacks_snapshot_within(interval) && !self.has_requested_snapshot;
         has_interval_passed || is_due_from_earlier_run
     }
@@ -107,7 +121,8 @@ impl<D: Declaration> Run<D> {
         let ports = &self.handle.ports;
         let work = ports.work.get();
         let has_new_work = work > self.checkpoint.work;
-        // `wants_hashes` stays set until the collector has logged all hashes, for which the log needs room.
+        // The collector clears `wants_hashes` once it has logged all hashes. If the flag is still set, for
+        // example because the log had no room, make the collector try again.
         if has_new_work || ports.wants_hashes.get() {
             ports.wants_hashes.set(true);
             // This empty slot makes the collector run, even if no further entry arrives.

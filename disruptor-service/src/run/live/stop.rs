@@ -1,4 +1,10 @@
 //! Ends a run.
+//!
+//! A *run* lasts from a recovery to a failure or a stop. It is *live* once this replica leads and has
+//! replayed its log. A *follow-up call* is a call that an effect makes to its own service, and `FollowUps`
+//! says whether a wait keeps logging such calls. A *marker* is a slot that passes through the ring without an
+//! entry in the log. The collector logs *hashes*, by which replicas detect a divergence. `work` counts the
+//! calls and timer ticks that the collector has seen in this run.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -91,7 +97,8 @@ impl<D: Declaration> Run<D> {
         let are_stages_done = || gate.processed() >= end;
         self.wait(deadline, FollowUps::Write, &|| are_stages_done() || watchdog.is_stuck());
 
-        // A marker is a slot without an entry. It moves the effects past the entries that aren't calls.
+        // An effect's position may stay before entries that aren't calls. A marker, which is a slot without
+        // an entry, moves the effects past those entries.
         self.handle.send_marker();
         let are_effects_done = || is_all_handled(gate, ports, end);
         self.wait(deadline, FollowUps::Write, &|| are_effects_done() || watchdog.is_stuck());
@@ -104,14 +111,18 @@ impl<D: Declaration> Run<D> {
         // Wait only briefly, because a chain of such calls may never end.
         let soon = Instant::now() + DRAIN_TIMEOUT;
         let earlier_deadline = deadline.map_or(soon, |deadline| deadline.min(soon));
+        // `changes_end` is the sequence after the last entry that can change a state. It is read at each
+        // check, because the wait logs further follow-up calls.
         let is_done = || is_all_handled(gate, ports, gate.changes_end());
         self.wait(Some(earlier_deadline), FollowUps::Write, &is_done);
     }
 
-    /// Logs the deliveries that receivers have confirmed, and waits until those entries are handled.
+    /// Logs how many messages the receivers of this service's channels have confirmed, and waits until those
+    /// entries are handled.
     fn write_deliveries(&mut self, gate: &Gate<D::Reply>, ports: &Ports, deadline: Option<Instant>) {
-        // Delivered messages stay in the outbox until their delivery is logged. The next build must not find
-        // them there, because it may lack their target, or give the service another name.
+        // A channel's messages stay in the outbox until their delivery is logged. The next start may run
+        // another build, which must not find delivered messages there: that build may lack their target, or
+        // give the service another name.
         let Some(end) = self.deliveries.write_now(gate, ports) else { return };
         self.wait(deadline, FollowUps::Write, &|| gate.processed() >= end);
     }
@@ -119,7 +130,8 @@ impl<D: Declaration> Run<D> {
     /// Takes the run's last snapshot, and has the collector log its remaining hashes.
     fn write_snapshot_and_hashes(&mut self, ports: &Ports, deadline: Option<Instant>) {
         self.ask_for_new_hashes(ports);
-        // An earlier snapshot may still be replaying the log. Extend the deadline by the wait for it.
+        // An earlier snapshot may still be computing its states by replaying the log. The wait for that
+        // replay doesn't count against the deadline, so the deadline moves by as much.
         let replay_time = self.wait_for_snapshot_replay(ports);
         let deadline = deadline.and_then(|deadline| deadline.checked_add(replay_time));
         self.write_last_snapshot(ports, deadline);
@@ -136,8 +148,8 @@ impl<D: Declaration> Run<D> {
     /// Waits while a snapshot in progress replays the log to compute its states. Returns how long that took.
     fn wait_for_snapshot_replay(&mut self, ports: &Ports) -> Duration {
         let wait_began = Instant::now();
-        // Wait without a deadline, because a replay can't be interrupted while it loads states. After that,
-        // it gives up at its next entry.
+        // A replay gives up at its next entry once the service is stopping. But it can't be interrupted while
+        // it loads its first states from a snapshot, so this wait has no deadline.
         self.wait(None, FollowUps::Write, &|| !ports.is_replaying.get());
         wait_began.elapsed()
     }
@@ -160,10 +172,11 @@ impl<D: Declaration> Run<D> {
     /// Stops the run's threads, saves what its effects have done, and keeps its last status. Returns the
     /// error if the run has failed.
     pub(super) fn end(self) -> Result<(), RunError> {
+        // A recovery that got past a stuck effect runs its effects in a second run, the side run. If an
+        // effect is still stuck, the side run won't finish its slots, so it gets only a short timeout.
         let side_run_timeout = if self.has_stuck_effect() { STUCK_HALT_TIMEOUT } else { DRAIN_TIMEOUT };
         let Self { shared, handle, threads, side_run, log, mut own_calls, .. } = self;
         let ports = &handle.ports;
-        // A recovery that got past a stuck effect runs its effects in a second run, on the side.
         if let Some(side_run) = side_run {
             side_run.threads.stop(&side_run.handle, side_run_timeout);
         }
@@ -173,11 +186,14 @@ impl<D: Declaration> Run<D> {
         store_effect_positions(ports);
 
         let error = ports.error();
+        // `status` reads its figures from the current run, so call it before the run is removed.
         let status = shared.status();
         shared.update(|current| {
             current.run = None;
             current.status = status;
         });
+        // From here on, the gate rejects the service's own entries too. This also closes the clients'
+        // connections.
         shared.gate.disconnect();
         error.map_or(Ok(()), Err)
     }
@@ -203,11 +219,12 @@ fn store_effect_positions(ports: &Ports) {
 /// such a follow-up call isn't in the log, the next run repeats its effect.
 fn write_last_follow_ups<D: Declaration>(own_calls: &mut OwnCalls, leading: &Leading<'_, D>, ports: &Ports) {
     let deadline = Instant::now() + FOLLOW_UP_TIMEOUT;
+    // `is_live` is false on a standby and during a recovery, which skip this loop.
     while ports.is_live.get() {
         if own_calls.write_follow_ups(leading).is_err() {
             return;
         }
-        // A call stays in its effect's outbox until it is committed.
+        // An effect's `outbox` is its queue of follow-up calls. A call stays there until it is committed.
         let are_all_committed = ports.effects.iter().all(|effect| lock(&effect.outbox).calls.is_empty());
         if are_all_committed || Instant::now() >= deadline {
             return;

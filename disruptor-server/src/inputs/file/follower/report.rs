@@ -1,4 +1,7 @@
 //! Shows in an input's status what keeps it from reading its files.
+//!
+//! A *scan* lists the input's files. The input's path names either a single file or a pattern. A file is
+//! *inherited* if a former leader of the pipeline may have read it, and this server hasn't found it yet.
 
 use std::path::Path;
 
@@ -42,7 +45,8 @@ impl Follower {
         }
         self.add_unclosed_lines(&mut all);
         self.add_unreadable_files(&mut all, scan, single_file.as_deref());
-        // These files end before what another server has read.
+        // These files are shorter here than on the former leader, so they aren't read until the rest arrives.
+        // With a pattern, the input goes on with its other files.
         for reason in &scan.matches.short {
             all.push(Obstacle { reason: reason.clone(), is_blocking: single_file.is_some() });
         }
@@ -56,6 +60,7 @@ impl Follower {
 
     /// Adds the lines in which a quote or bracket has been open for a while. They don't block the input.
     fn add_unclosed_lines(&self, all: &mut Vec<Obstacle>) {
+        // A tail is the reader of one file.
         for tail in self.tails.values() {
             if let Some(line) = tail.unclosed_for(SETTLE_TIME) {
                 let cause = "a quote or bracket isn't closed, so the following lines can't be read yet";
@@ -67,7 +72,8 @@ impl Follower {
 
     /// Adds the files that the scan couldn't read. Each blocks the input if the input can't do without it.
     fn add_unreadable_files(&self, all: &mut Vec<Obstacle>, scan: &Scan, single_file: Option<&Path>) {
-        // Under `disruptor run`, an input needs every regular file, unless it skips mistakes.
+        // Under `disruptor run` (`is_local`), an input needs every regular file, unless the user has set
+        // `skip_mistakes`. A directory or a FIFO that a pattern matches isn't needed.
         let needs_every_file = self.is_local && !self.input.skip_mistakes;
         for file in &scan.unreadable {
             let is_only_file = single_file == Some(file.path.as_path());
@@ -84,7 +90,8 @@ impl Follower {
             let reason = format!("cannot read {}: there is no such file", path.display());
             all.push(Obstacle { reason, is_blocking: true });
         }
-        // `obstacles` has already reported a file that ends before what another server has read.
+        // A file that is shorter here than on the former leader counts as missing too. `obstacles` has
+        // already reported such a file, so don't report it twice.
         let is_reported_as_short = !scan.matches.short.is_empty();
         if !is_reported_as_short && self.lacks_inherited(path) {
             let cause = "is missing or empty on this server, but the former leader has read it";
@@ -106,6 +113,8 @@ impl Follower {
     fn missing_file(&self) -> Option<String> {
         // Older files may have been removed on purpose, so the warning ends once a newer file is found.
         let newest = self.known.files.last()?;
+        // `is_elsewhere` means that a new leader has stopped waiting for a file that it never had.
+        // `inherited` lists the files that another server may have read, and that this one hasn't found.
         let is_missing_here = newest.is_elsewhere && self.inherited.contains(&newest.number);
         if !is_missing_here {
             return None;

@@ -1,5 +1,16 @@
 //! Decides what a file is whose inode tells nothing: known content under a new name, a copy, a rewritten
 //! file, a file that is still behind another server's, or a new file.
+//!
+//! | term | meaning |
+//! |---|---|
+//! | entry | a file that this scan has found. `index` is its index in `entries` |
+//! | known file | the input's record of content that it has seen before. `at` is its index in `all.files` |
+//! | continues | an entry continues a known file if it begins with all of that file's content |
+//! | named, rotated | a named entry matches the input's path, as `app.log` does. `app.log.1` is rotated |
+//! | live | a named entry to which a program presumably writes |
+//! | left out, skipped | a known file that is never read, because it is a copy or predates the input |
+//! | missing, gone | a known file without an entry is missing. It is gone once the input stops waiting |
+//! | postponed | an entry that stays unmatched and unread until a later scan decides what it is |
 
 use std::cmp::Reverse;
 use std::collections::HashSet;
@@ -27,6 +38,8 @@ impl Newcomer {
     /// Whether this file, which is shorter than `known`, may be `known` in the middle of a rewrite in place.
     fn may_be_rewrite_of(&self, known: &Known) -> bool {
         let has_same_name = known.name == self.entry.name && self.entry.is_named();
+        // A rewrite is plausible if the old content has only just disappeared, or if this file is still
+        // growing back to that content.
         has_same_name && (is_settling(known) || self.may_be_growing_into(known))
     }
 
@@ -36,7 +49,7 @@ impl Newcomer {
     }
 
     /// Whether this file, which is shorter than `known`, counts as its copy: it is a rotated file that begins
-    /// alike, and `known` was read to its end.
+    /// alike, and `known` was read to its end. A copy is shorter if lines were written after it was made.
     fn is_rotated_copy_of(&self, known: &Known) -> bool {
         !self.entry.is_named() && self.begins_like(known) && known.is_read()
     }
@@ -82,7 +95,8 @@ impl Matcher<'_> {
         {
             return self.add_copy(index, original);
         }
-        // Known content that has grown.
+        // Known content that has grown. This comes after the search for an original, because the added bytes
+        // of a copy are in its original too.
         if let Some(at) = continued {
             return self.continue_in(at, index);
         }
@@ -92,10 +106,14 @@ impl Matcher<'_> {
     /// Decides what a file is that continues none of the `candidates`: a rewritten file, one that is still
     /// incomplete, a shorter copy, or else a new file.
     fn match_other_content(&mut self, file: &Newcomer, mut candidates: Vec<usize>) -> io::Result<()> {
+        // The cases below concern files that are read, and a left-out file never is.
         candidates.retain(|at| !self.all.files[*at].is_left_out);
+        // An edited file is read again from its start, skipping the events that are already published.
         if let Some(at) = self.find_rewritten(&file.entry, &candidates)? {
             return self.restart(at, file.index);
         }
+        // After a failover, this server may have only the beginning of a file that the former leader has
+        // read.
         if let Some(at) = self.find_longer_original(&file.entry, &candidates)? {
             self.await_rest(file, at);
             return Ok(());
@@ -119,7 +137,10 @@ impl Matcher<'_> {
         missing: &Missing,
     ) -> io::Result<Vec<usize>> {
         let files = &self.all.files;
+        // These have the same name as the file, or the same first bytes.
         let mut candidates = missing.candidates(&file.entry, &file.fingerprint)?;
+        // `missing` was built before this step began, and earlier entries may have matched some of its files
+        // since.
         candidates.retain(|at| self.entry_of[*at].is_none());
         // Put the best candidate first: the longest, then one that isn't gone, and then the newest.
         candidates.sort_by_key(|at| (Reverse(files[*at].length()), files[*at].is_gone, Reverse(*at)));
@@ -127,7 +148,8 @@ impl Matcher<'_> {
         Ok(candidates)
     }
 
-    /// Whether `file` may be taken for the content of `known`.
+    /// Whether `file` is allowed to match `known`, to judge by its name, its inode and the other entries. The
+    /// caller compares the content.
     fn may_hold_content(&self, file: &Newcomer, known: &Known, unmatched: &HashSet<usize>) -> bool {
         if file.is_live && !self.may_live_file_continue(file, known, unmatched) {
             return false;
@@ -137,7 +159,8 @@ impl Matcher<'_> {
         if known.is_gone { is_related(&file.entry, known) } else { true }
     }
 
-    /// Whether `file`, to which a program is writing, may continue `known`.
+    /// Whether `file`, to which a program is writing, may continue `known`. The rules are strict, because a
+    /// new log may begin with the same bytes as an old one, and a wrong match would skip those bytes.
     fn may_live_file_continue(&self, file: &Newcomer, known: &Known, unmatched: &HashSet<usize>) -> bool {
         if known.is_left_out || !has_name_or_inode_of(&file.entry, known) {
             return false;
@@ -149,6 +172,7 @@ impl Matcher<'_> {
     /// Whether an entry other than `file` is still unmatched, and begins with the whole content of `known`.
     fn is_continued_by_another(&self, known: &Known, file: &Newcomer, unmatched: &HashSet<usize>) -> bool {
         let is_still_unmatched = |index: usize| unmatched.contains(&index) && self.known_of[index].is_none();
+        // `continuations` compares only the first bytes. An entry that can't be read doesn't count.
         self.continuations(known)
             .into_iter()
             .filter(|&index| index != file.index && is_still_unmatched(index))
@@ -159,8 +183,9 @@ impl Matcher<'_> {
     fn find_continued(&self, file: &Newcomer, missing: &[usize]) -> io::Result<Option<usize>> {
         find(missing, |at| {
             let known = &self.all.files[at];
-            // A file that continues a skipped one is skipped too. A longer file must not match, because its
-            // additional data would never be read.
+            // A file that continues a skipped one is skipped too. So a longer file must not match, because
+            // its additional data would never be read. The lengths can be compared only if the record has the
+            // skipped file's whole length, which `is_measured` checks.
             let needs_same_length = known.is_left_out && is_measured(known, &file.entry)?;
             if needs_same_length && known.length() != file.fingerprint.length {
                 return Ok(false);
@@ -201,6 +226,7 @@ impl Matcher<'_> {
     fn explain_shorter(&self, file: &Newcomer, missing: &[usize]) -> Option<Shorter> {
         let is_longer = |known: &&Known| !known.is_gone && known.length() > file.fingerprint.length;
         for known in missing.iter().map(|at| &self.all.files[*at]).filter(is_longer) {
+            // `waits` is false under `disruptor run`, which has no later scan to wait for.
             if self.rules.waits && file.may_be_rewrite_of(known) {
                 return Some(Shorter::Unfinished);
             }
@@ -214,11 +240,13 @@ impl Matcher<'_> {
     /// Adds a file with unknown content. It is read unless it predates the input.
     fn add_new(&mut self, file: &Newcomer) -> io::Result<()> {
         let entry = &file.entry;
+        // A rotated file predates the input if it was last written before `since`.
         if matches!(entry.role, Role::Rotated { since } if entry.version.modified < since) {
             let copy_of = None;
             return self.leave_out(file.index, copy_of);
         }
-        // Mark the known files that have this name as replaced. `named` also lists those that only used to.
+        // The new file has taken this name, so mark the known files with the same name as replaced. `named`
+        // also lists files that had the name earlier, hence the comparison.
         for at in self.named(&entry.name).to_vec() {
             let known = &mut self.all.files[at];
             known.is_replaced |= known.name == entry.name;
@@ -230,6 +258,7 @@ impl Matcher<'_> {
     /// Returns a known file that another server has read, if `entry` may be this server's incomplete copy of
     /// it.
     fn find_longer_original(&self, entry: &Entry, missing: &[usize]) -> io::Result<Option<usize>> {
+        // `inherited` has the files that another server may have read, and that this one hasn't found yet.
         if self.rules.inherited.is_empty() {
             return Ok(None);
         }
@@ -292,8 +321,9 @@ impl Matcher<'_> {
         Ok(known.may_begin_with(entry.start()?, entry))
     }
 
-    /// Reassigns known content to another file. Reports the reassignment unless the new file name shows that
-    /// the file was rotated.
+    /// Matches the entry at `index` to the known file at `at`, so that reading resumes in that entry at the
+    /// stored position. If the entry's name is unrelated to the known file's, this tells the user that the
+    /// entry's beginning is skipped.
     fn continue_in(&mut self, at: usize, index: usize) -> io::Result<()> {
         let known = &self.all.files[at];
         let entry = &self.entries[index];
@@ -316,8 +346,9 @@ impl Matcher<'_> {
         if !entry.is_held() {
             return None;
         }
-        // A held file has lost its name, but is still open. It may be unmatched, and yet be the original of a
-        // copy, so find its newest record by the inode.
+        // A held file has lost its name, but the input still has it open. It may have no match in this scan,
+        // and yet be the original of a copy. So find the newest known file with its inode whose content it
+        // still has.
         let mut same_inode = self.all.files.iter().filter(|known| known.id == entry.id);
         same_inode.rfind(|known| known.is_continued_by(entry).unwrap_or(false))
     }
@@ -377,11 +408,13 @@ impl Matcher<'_> {
         self.leave_out(index, Some(number))
     }
 
-    /// A copy is reported if its name doesn't suggest a rotation, and it has at least one event.
+    /// Whether the user is told that `copy` is skipped. That is so if its name doesn't suggest a rotation,
+    /// and it has at least one event.
     fn is_copy_worth_reporting(&self, copy: &Entry, original: &Known) -> io::Result<bool> {
         if is_related(copy, original) {
             return Ok(false);
         }
+        // Only the existence of the checksum matters: it is `None` if the copy has no event.
         let checksum_of_first_event = checksum_of(copy, options(self.rules.input, original), 1)?;
         Ok(checksum_of_first_event.is_some())
     }
@@ -395,6 +428,8 @@ fn is_related(entry: &Entry, known: &Known) -> bool {
     if !entry.is_named() {
         return true;
     }
+    // `origin` is the first name. `without_suffix` turns `app.log.2.gz` into `app.log`, and `naming`
+    // recognizes further forms of rotation, such as `app.log.1.old`.
     let is_known_name =
         |name: &str| name == without_suffix(&known.name) || name == without_suffix(&known.origin);
     let is_rotated_form = || naming(&entry.name, &is_known_name).is_some();
@@ -409,9 +444,11 @@ fn has_name_or_inode_of(entry: &Entry, known: &Known) -> bool {
 
 /// Whether the recorded length of a skipped file is its whole length, and not just that of its beginning.
 fn is_measured(skipped: &Known, entry: &Entry) -> io::Result<bool> {
-    // Of a large archive, only the beginning was fingerprinted.
+    // Of a compressed file that predates the input, only the first `MAX_LEFT_OUT_BYTES` were fingerprinted. A
+    // copy always has a full fingerprint.
     let is_large_archive = skipped.copy_of.is_none() && skipped.length() >= MAX_LEFT_OUT_BYTES;
-    // A record without a fingerprint may cover only the first bytes. Its length is then that of `start`.
+    // Without a fingerprint, `length` may be just the number of first bytes that the record has a hash of.
+    // That is probably so if it equals the number of first bytes that `entry.start()` returns.
     let may_be_head_only = skipped.fingerprint.is_none() && skipped.length() == entry.start()?.len() as u64;
     Ok(!is_large_archive && !may_be_head_only)
 }
@@ -425,6 +462,8 @@ fn may_be_renamed_original(known: &Known, entry: &Entry, entry_length: u64) -> b
 
 /// Whether a file has been missing for so short a time that it may still reappear.
 fn is_settling(known: &Known) -> bool {
+    // `missing_since` is set at the end of a scan, so `None` means that this scan is the first to miss the
+    // file.
     known.missing_since.is_none_or(|since| since.elapsed() < SETTLE_TIME)
 }
 
