@@ -10,6 +10,10 @@
 //!
 //! A checksum is the CRC-32C of the previous checksum (4 bytes), the epoch (8 bytes), the term's JSON and the
 //! message. So two replicas with the same checksum have read the same records.
+//!
+//! A *record* is a message of the replicated log in JetStream. A *term* is a period in which one process
+//! leads. The *epoch* increases with each record that names a leader. The *generation* is the epoch in which
+//! an operator last made one replica authoritative, or 0.
 
 use async_nats::HeaderMap;
 use disruptor_engine::Sequence;
@@ -29,7 +33,7 @@ pub(crate) struct Link {
     pub(crate) own: u32,
 }
 
-/// A record of the log.
+/// Identifies a record of the log, by its number and its checksum.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Mark {
     pub(crate) number: u64,
@@ -86,7 +90,8 @@ impl Stamp {
         [&previous[..], &epoch, term, message].into_iter().fold(0, crc32c::crc32c_append)
     }
 
-    /// Whether the message matches its checksum.
+    /// Whether the message matches its checksum. A record without a checksum, as earlier versions write it,
+    /// always matches.
     pub(crate) fn fits(&self, message: &[u8]) -> bool {
         self.link.is_none_or(|link| link.own == self.compute(link.previous, message))
     }
@@ -95,17 +100,21 @@ impl Stamp {
         self.link.map(|link| link.own)
     }
 
+    /// Returns the term, which only the first record of an epoch has. Returns `None` for invalid JSON too.
     pub(crate) fn term(&self) -> Option<Term> {
         serde_json::from_str(self.term.as_ref()?).ok()
     }
 
+    /// Parses a record's headers. A header that can't be parsed counts as missing.
     pub(crate) fn read(headers: &HeaderMap) -> Self {
         let text = |name| headers.get(name).map(|value| value.as_str());
+        // Two checksums in hexadecimal: the previous record's, and this record's.
         let link = text(CHECKSUM).and_then(|both| {
             let (previous, own) = both.split_once(' ')?;
             let [previous, own] = [previous, own].map(|digits| u32::from_str_radix(digits, 16).ok());
             Some(Link { previous: previous?, own: own? })
         });
+        // A sequence and a flag, such as `17 true`.
         let commit = text(COMMITTED).and_then(|both| {
             let (next, has_majority) = both.split_once(' ')?;
             Some(Commit { next: next.parse().ok()?, has_majority: has_majority.parse().ok()? })

@@ -31,6 +31,7 @@ pub(super) fn apply(stream: &Stream, agent: &str, workers: &Workers) -> Result<(
     if old.len() == names.len() {
         return Ok(());
     }
+    // Without former workers, as at the agent's first start, there is nothing to adapt.
     let Some(slowest) = old.iter().filter_map(|worker| worker.position()).min() else { return Ok(()) };
     if have_built_state(&old) {
         let problem = format!(
@@ -43,23 +44,28 @@ pub(super) fn apply(stream: &Stream, agent: &str, workers: &Workers) -> Result<(
     // Move the positions first, and remove the surplus workers last. If the process crashes in between, the
     // number of workers still differs at the next start, and the change is applied again.
     for name in names {
-        // Any message may now belong to a different worker, so none may be ahead of the slowest.
+        // Any message may now belong to a different worker, so no worker may be ahead of the slowest. `named`
+        // applies its `Start` only to a new consumer, so `seek` is needed to move an existing one.
         stream.named(name, Start::At(slowest))?.seek(Start::At(slowest))?;
     }
+    // Remove the highest index first. `former_workers` stops at the first missing name, so after a crash it
+    // wouldn't find the workers beyond a gap.
     for surplus in old.iter().skip(names.len()).rev() {
         stream.remove_consumer(&surplus.name)?;
     }
     Ok(())
 }
 
-/// Whether the workers have state, and have handled a message. State alone isn't enough, because a first
-/// start may have been interrupted while it created the workers.
+/// Whether the workers have saved a snapshot, and have handled a message. A snapshot alone isn't enough: a
+/// first start may have been interrupted while it created the workers. Their number then differs at the next
+/// start, although no state depends on it.
 fn have_built_state(workers: &[Arc<Named>]) -> bool {
     let has_state = workers.iter().any(|worker| worker.snapshot().is_some());
     has_state && workers.iter().any(has_handled_a_message)
 }
 
 fn has_handled_a_message(worker: &Arc<Named>) -> bool {
-    // Events before a consumer's start count as expired, so only the other counts show any work.
+    // `counts` has the events before the position, by what happened to them. Events from before the
+    // consumer's start count as expired, so only the other counts show that the worker has done anything.
     worker.counts().is_some_and(|(_, counts)| counts.total() > counts.expired)
 }

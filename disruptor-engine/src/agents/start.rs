@@ -1,4 +1,6 @@
 //! Checks an engine's agents, and starts them.
+//!
+//! A *worker* is one thread of an agent. An agent without the option `workers` has one, under its own name.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,10 +24,12 @@ use crate::{Consumer, Error, Options, Start, Stream};
 /// The state that each worker shares with the engine, by the worker's name.
 type SharedStates = BTreeMap<String, Arc<Shared>>;
 
+/// Creates the state that each worker of an engine in memory shares with the engine.
 fn shared_states(workers: &Workers, started: Instant) -> SharedStates {
     let mut states = BTreeMap::new();
     for (agent, names) in workers {
         for name in names {
+            // `None`: a worker in memory has no consumer that must be interrupted to stop it.
             states.insert(name.clone(), Arc::new(Shared::new(name, agent, started, None)));
         }
     }
@@ -58,7 +62,8 @@ fn open_consumers<M: MessageType>(
 /// Creates the state that a durable worker shares with the engine.
 fn durable_state(worker: &str, agent: &str, started: Instant, consumer: &Consumer) -> Arc<Shared> {
     let shared = Arc::new(Shared::new(worker, agent, started, Some(consumer.stopper())));
-    // A worker that resumes may have messages to replay. It counts as starting until its thread has checked.
+    // A worker that resumes may have messages to replay. Until its thread has found out how many, its status
+    // doesn't include them, so it counts as starting.
     let resumes = consumer.next_sequence() > 0;
     shared.progress.set_starting(resumes);
     shared
@@ -73,7 +78,8 @@ struct InMemory {
 }
 
 impl InMemory {
-    /// Returns everything that one worker needs in order to run.
+    /// Returns everything that one worker needs in order to run. The worker starts without a saved `state`,
+    /// and without a `dead` message, which is one that it has given up on but will see again.
     fn setup<M: MessageType>(
         &self,
         settings: &Arc<Settings<M>>,
@@ -100,7 +106,8 @@ fn agent_error(agent: &str, problem: &str) -> Error {
     Error::Agent { agent: agent.to_owned(), problem: problem.to_owned() }
 }
 
-/// Fails if an agent uses `after`, which a stream that the user has opened doesn't support.
+/// Fails if an agent uses `after`. This is for a stream that the user has opened: the order of consumers is
+/// an option for opening a stream, so the engine can no longer set it.
 fn refuse_after<M: MessageType>(agents: &[AgentOptions<M>]) -> Result<(), Error> {
     let Some(agent) = agents.iter().find(|agent| !agent.settings.after.is_empty()) else { return Ok(()) };
     let problem = "`after` needs an engine that opens its own stream; use `durable` instead of `on`";
@@ -123,7 +130,8 @@ fn worker_names<M: MessageType>(agent: &Settings<M>) -> Result<Vec<String>, Erro
     }
 }
 
-/// Returns an agent's chain: `< OWN >`, or `< UPSTREAM -> OWN >` if it waits for other agents.
+/// Returns an agent's part of the order of workers, in the syntax of a pipeline's chains: `< OWN >`, or `<
+/// UPSTREAM -> OWN >` if the agent waits for other agents.
 fn chain<M: MessageType>(agent: &Settings<M>, workers: &Workers) -> String {
     let own: Vec<&str> = workers[&agent.name].iter().map(String::as_str).collect();
     if agent.after.is_empty() {
@@ -161,6 +169,7 @@ impl<M: MessageType> EngineBuilder<M> {
         if let Some((limits, hook)) = alerts {
             engine.alert_limits = limits;
             let probe = engine.probe();
+            // Nothing is ever sent on this channel. The thread stops when the engine drops `end`.
             let (end, stops) = channel();
             let watch = move || probe.watch(limits, hook, &stops);
             // This thread is never joined, because the user's hook might not return.
@@ -176,7 +185,10 @@ impl<M: MessageType> EngineBuilder<M> {
         let started = Instant::now();
         let has_order = self.settings().any(|agent| !agent.after.is_empty());
         let order = if has_order { Some(self.order(workers)) } else { None };
+        // `self.stream` holds the options for the stream. `ring` is the number of events that its queue
+        // holds.
         let ring = self.ring.unwrap_or(self.stream.ring);
+        // `start` calls this function only if `durable` is set.
         let (log, codec) = self.durable.expect("checked before");
         let stream = match log {
             Log::Directory(directory) => Options { order, ring, ..self.stream }.open(directory)?,
@@ -187,11 +199,13 @@ impl<M: MessageType> EngineBuilder<M> {
         };
 
         let mut engine = Engine::new(Backend::Durable(stream.clone(), codec), &self.agents);
+        // The CPU affinity and priority of each worker's thread, in the order of the loops below.
         let mut places = self.places.of(&self.agents, workers)?.into_iter();
         for AgentOptions { settings, factory } in self.agents {
             let settings = Arc::new(settings);
             let names = &workers[&settings.name];
             let (consumers, slowest_position) = open_consumers(&stream, &settings, workers)?;
+            // Workers that share messages by load claim each one by advancing this common counter.
             let taken = Arc::new(Taken::from(slowest_position));
             for (index, (name, consumer)) in names.iter().zip(consumers).enumerate() {
                 let shared = durable_state(name, &settings.name, started, &consumer);
@@ -215,8 +229,11 @@ impl<M: MessageType> EngineBuilder<M> {
         let all_names = self.settings().flat_map(|agent| workers[&agent.name].clone()).collect();
         let slots = self.ring.unwrap_or(self.stream.ring);
         let (ring, mut pollers) = ring::open(slots, &self.memory, &self.order(workers), all_names)?;
+        // `notes` is what publishers record beside the ring, such as publish times and which messages are
+        // urgent.
         let notes = Arc::clone(&ring.notes);
         let mut engine = Engine::new(Backend::Memory(ring), &self.agents);
+        // The CPU affinity and priority of each worker's thread, in the order of the loops below.
         let mut places = self.places.of(&self.agents, workers)?.into_iter();
         let states = shared_states(workers, notes.started);
         let in_memory = InMemory { slots, notes, upstream_states: self.upstream_states(workers, &states) };
@@ -224,6 +241,7 @@ impl<M: MessageType> EngineBuilder<M> {
         for AgentOptions { settings, factory } in self.agents {
             let settings = Arc::new(settings);
             let names = &workers[&settings.name];
+            // Workers that share messages by load claim each one by advancing this common counter.
             let taken = Arc::new(Taken::default());
             for (index, name) in names.iter().enumerate() {
                 let shared = Arc::clone(&states[name]);
@@ -319,11 +337,13 @@ impl<M: MessageType> EngineBuilder<M> {
 }
 
 impl<M: MessageType> Engine<M> {
+    /// Creates the handle through which a worker publishes messages to this engine.
     fn output(&self, settings: &Settings<M>, shared: &Arc<Shared>) -> Output<M> {
         Output::new(settings, self.publisher(), Arc::clone(shared))
     }
 
-    /// Starts a thread, and waits until its affinity and priority are applied.
+    /// Starts a worker's thread, and waits until it has applied `place`, its affinity and priority. If that
+    /// fails, this returns the error, but the thread still calls `run`.
     fn spawn(
         &mut self,
         shared: Arc<Shared>,
@@ -336,6 +356,7 @@ impl<M: MessageType> Engine<M> {
         let run = move || {
             // The send can't fail, because `spawn` is waiting for this result.
             let _ = placed.send(place.apply());
+            // Record which OS thread this is, so that the worker's status can show the thread's usage.
             shared.thread.begin();
             run();
         };
@@ -343,6 +364,7 @@ impl<M: MessageType> Engine<M> {
         self.threads.push(thread);
         match result.recv() {
             Ok(Err(error)) => Err(Error::Agent { agent: name, problem: error.to_string() }),
+            // `Err` means that the thread has ended without sending a result.
             Ok(Ok(())) | Err(_) => Ok(()),
         }
     }

@@ -86,7 +86,8 @@ fn is_toml_key(text: &str) -> bool {
     !key.is_empty() && key.chars().all(|letter| letter.is_alphanumeric() || "_-.\"' ".contains(letter))
 }
 
-/// Returns a syntax error at this byte offset.
+/// Returns a syntax error at this byte offset. If a character there only looks like a valid one, as a curly
+/// quote does, the error gets a hint about it.
 fn syntax(text: &str, at: usize, message: impl fmt::Display) -> Problem {
     let (line, column) = place(text, at);
     let help = look_alike(text, at).map(str::to_owned);
@@ -125,6 +126,7 @@ fn toml_node(node: toml::Spanned<DeValue<'_>>) -> Node {
         DeValue::String(text) => Value::Text(text.into_owned()),
         DeValue::Integer(number) => match i128::from_str_radix(number.as_str(), number.radix()) {
             Ok(number) => Value::Integer(number),
+            // An integer that doesn't fit into an `i128` is kept as text.
             Err(_) => Value::Text(number.to_string()),
         },
         DeValue::Float(number) => Value::Float(number.as_str().parse().unwrap_or(f64::NAN)),
@@ -144,6 +146,7 @@ fn parse_json(text: &str) -> Result<Node, Vec<Problem>> {
     };
     let parsed = jsonc_parser::parse_to_ast(text, &Default::default(), &options)
         .map_err(|error| vec![syntax(text, error.range().start, error.kind())])?;
+    // A file that is empty or has only comments has no value. Treat it as an empty table.
     let Some(value) = parsed.value else {
         return Ok(Node { range: 0..0, value: Value::Table(Vec::new()) });
     };
@@ -152,6 +155,7 @@ fn parse_json(text: &str) -> Result<Node, Vec<Problem>> {
     if problems.is_empty() { Ok(node) } else { Err(problems) }
 }
 
+/// Converts a JSON value to a node. The parser accepts a repeated key, so this adds each one to `problems`.
 fn json_node(text: &str, node: ast::Value<'_>, problems: &mut Vec<Problem>) -> Node {
     let range = node.range().start..node.range().end;
     let value = match node {
@@ -234,6 +238,7 @@ fn yaml_range(text: &str, location: Location) -> Range<usize> {
 }
 
 fn yaml_node(text: &str, node: Spanned<Yaml>) -> Node {
+    // `referenced` is where the value is used. For an alias such as `*a`, that is the alias, not its anchor.
     let range = yaml_range(text, node.referenced);
     let value = match node.value {
         Yaml::Plain(value) => value,

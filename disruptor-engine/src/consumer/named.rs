@@ -1,4 +1,7 @@
 //! What only a named consumer can do: store its position, reject events, and save its state.
+//!
+//! An event's *outcome* says what the consumer did with it. Only the *exceptions* are stored: the outcomes of
+//! the events that the consumer has rejected or dead-lettered.
 
 use std::sync::atomic::Ordering;
 use std::time::Instant;
@@ -25,7 +28,8 @@ pub(crate) struct LastEvent<'a> {
 }
 
 impl Consumer {
-    /// Calls [`done`](Self::done), unless the user confirms manually.
+    /// Marks the received events as handled, as [`done`](Self::done) does. Does nothing after
+    /// `confirm_by_hand`, because the user then calls `done`.
     pub(super) fn confirm(&mut self) -> Result<(), Error> {
         if self.is_by_hand { Ok(()) } else { self.done() }
     }
@@ -39,6 +43,8 @@ impl Consumer {
         let Some(named) = &self.named else { return Ok(()) };
         if named.position() != Some(self.next) {
             named.move_to(self.next);
+            // This wakes whatever waits for this consumer, such as downstream consumers. If this is the
+            // consumer that replicates the stream, it also commits the events that it has passed.
             self.core.has_moved(named, self.next);
         }
         if self.is_store_due() {
@@ -50,6 +56,7 @@ impl Consumer {
     /// Whether it is time to store the position again. That is never the case if the user confirms manually.
     #[inline]
     fn is_store_due(&self) -> bool {
+        // Reading the clock costs more than handling a small event, so most events skip it.
         let may_read_clock = self.next % EVENTS_PER_CLOCK_READ == 0;
         !self.is_by_hand && may_read_clock && self.stored.elapsed() >= self.core.options.position_interval
     }
@@ -63,10 +70,12 @@ impl Consumer {
         if let Some(named) = &self.named {
             named.store()?;
             self.stored = Instant::now();
+            // Exceptions pile up. Once there are many, drop those of the events that retention has removed.
             let has_many = lock(&named.exceptions).are_many();
             if has_many {
                 self.forget_expired_outcomes(named)?;
             }
+            // Retention keeps the events that a restart needs, so the newly stored position may free some.
             self.core.update_retention();
         }
         Ok(())
@@ -101,9 +110,13 @@ impl Consumer {
     /// Drops the outcomes of events that retention has removed.
     fn forget_expired_outcomes(&self, named: &Named) -> Result<(), Error> {
         let first = self.core.first_sequence()?;
+        // Dropping outcomes rewrites their file. The fence refuses that write if this consumer has outlived
+        // its stream, and the directory has been opened again.
         self.core.consumers.fence.guard(|| lock(&named.exceptions).forget_before(first))
     }
 
+    /// Returns the event that this consumer has received last. Panics if there is none, or if the consumer
+    /// has no name.
     pub(crate) fn last(&self) -> LastEvent<'_> {
         let named = self.named.as_ref().expect(NEEDS_NAME);
         let sequence = self.next - 1;

@@ -1,9 +1,9 @@
 //! The number that identifies a pull.
 //!
 //! A lease has 53 bits, which JavaScript reads exactly. The upper 24 are the id of its
-//! [run](super::stored::Run). The rest is either a counter, or the range of events that the pull delivered.
-//! Such a *range lease* is the worker's proof of a delivery that a crash has made the group forget, so its
-//! pull needn't wait for the disk.
+//! [run](super::stored::Run), the period in which the group handed it out. The rest is either a counter, or
+//! the range of events that the pull delivered. If a crash makes the group forget a delivery, such a *range
+//! lease* still proves which events the worker has got. So its pull needn't wait for the disk.
 
 use std::ops::Range;
 
@@ -23,10 +23,11 @@ const _: () = assert!(RUN_BITS + RUN_SHIFT == f64::MANTISSA_DIGITS);
 
 /// Returns the lease that consists of a run's id and a counter.
 pub(super) fn counted(run: u64, counter: u64) -> u64 {
+    // The counter wraps around below the bit `IS_RANGE`, so that this never looks like a range lease.
     run << RUN_SHIFT | (counter % IS_RANGE)
 }
 
-/// Returns the range lease for these events, unless they are too many.
+/// Returns the range lease for these events. Returns `None` if there are none, or more than 256.
 pub(super) fn of_range(run: u64, events: Range<Sequence>) -> Option<u64> {
     let last_offset = u64::try_from(events.end - events.start - 1).ok()?;
     if last_offset >= 1 << LENGTH_BITS {

@@ -13,6 +13,11 @@
 //! | `events` | reads and caches events |
 //! | `saved` | saves and loads the state with its changes |
 //! | `stored` | the stored format |
+//!
+//! A group's *frontier* is the first event that it hasn't read. Its *open* events are those before the
+//! frontier that aren't finished. Its *head* is its state apart from the open events. A *run* is a period in
+//! which the group hands out leases, and each lease names its run. *Sealing* a run at a sequence makes its
+//! leases count only for the events before that sequence.
 
 mod deadlines;
 mod dispatcher;
@@ -55,12 +60,15 @@ const REPLICATION_TIMEOUT: Duration = Duration::from_secs(5);
 /// this first unloads the group, so that it can't overwrite them. The group's existing handles then fail, and
 /// its next use loads it again.
 pub(crate) fn replace<T>(core: &StreamCore, consumer: &str, change: impl FnOnce() -> T) -> T {
+    // A group has two consumers: one with its whole state, and a note with the changes to that state.
     let Some(name) = consumer.strip_prefix(GROUP_PREFIX).or(consumer.strip_prefix(CHANGES_PREFIX)) else {
         return change();
     };
+    // This lock is held until `change` returns, so that no other thread loads the group meanwhile.
     let mut loaded = lock(&core.groups);
     let removed = loaded.remove(&format!("{GROUP_PREFIX}{name}"));
     if let Some(shared) = removed.and_then(|any| any.downcast::<Shared>().ok()) {
+        // This makes the handles fail, and waits for a save that is in progress.
         shared.retire();
     }
     change()
@@ -75,7 +83,8 @@ pub(crate) fn seal_in_memory(core: &Arc<StreamCore>, group: &Named, end: Sequenc
     let _ = load(core, &mut loaded, name, Some(end));
 }
 
-/// Returns the sequence below which a group may read.
+/// Returns the sequence below which a group may read. The events must be committed and, if the group comes
+/// after an `upstream` consumer, that consumer must have handled them.
 fn limit(core: &StreamCore, upstream: Option<&Named>) -> Sequence {
     let handled_upstream = upstream.map_or(Sequence::MAX, |it| it.position().unwrap_or(0));
     handled_upstream.min(core.signal.committed())
@@ -91,6 +100,8 @@ fn check_writable(core: &StreamCore) -> Result<(), GroupError> {
     Ok(())
 }
 
+/// Waits until the replicas have the changes of groups so far. These are counted together with the saves of
+/// notes, which is why this waits for the notes.
 fn wait_for_replicas(core: &StreamCore) -> Result<(), GroupError> {
     if core.wait_for_notes(REPLICATION_TIMEOUT) { Ok(()) } else { Err(GroupError::Unconfirmed) }
 }
@@ -111,8 +122,8 @@ fn resolve(core: &StreamCore, start: Start) -> Result<Sequence, GroupError> {
     }
 }
 
-/// Returns the first event that a group with this stored state still needs, but at most `end`. Returns `None`
-/// if the state can't be decoded.
+/// Returns the first event that a group with this stored state still needs, but at most `end`, the sequence
+/// that was saved with the state. Returns `None` if the state can't be decoded.
 pub(crate) fn stored_position(end: Sequence, state: &[u8]) -> Option<Sequence> {
     let (head, open) = stored::decode(state, end, SystemTime::now())?;
     // Without unfinished events, the group needs the first one that it hasn't read.
@@ -123,6 +134,7 @@ pub(crate) fn stored_position(end: Sequence, state: &[u8]) -> Option<Sequence> {
 fn has_dead_letters(core: &StreamCore, name: &str) -> Result<bool, ConsumeError> {
     let Some(letters) = DeadLetters::existing(core)? else { return Ok(false) };
     let mut is_found = false;
+    // Read from the oldest letter on, and stop at the first one of this group.
     letters.read_while(0, |letter| {
         is_found = letter.consumer.strip_prefix(GROUP_STAGE_PREFIX) == Some(name);
         !is_found
@@ -140,6 +152,7 @@ fn load(
 ) -> Result<Option<Arc<Shared>>, GroupError> {
     let consumer = format!("{GROUP_PREFIX}{name}");
     if let Some(shared) = loaded.get(&consumer) {
+        // The map holds `dyn Any`, because the stream's module doesn't know the type `Shared`.
         return Ok(Arc::clone(shared).downcast().ok());
     }
     let Some(named) = core.consumers.get(&consumer) else { return Ok(None) };
@@ -169,12 +182,15 @@ fn read_state(
             let reason = "a newer version wrote this group, or its format is invalid";
             decoded.ok_or(Error::Damaged { path: consumer.snapshot_path(), reason })?
         }
-        // The group's creation or removal was interrupted. Its position holds back retention, so the group
-        // must be visible.
+        // A position without a state is left if the group's creation or removal was interrupted. That
+        // position holds back retention, so load it as a group with default options, which an operator can
+        // see and remove.
         (None, Some(position)) => (Head { frontier: position, ..Head::default() }, Vec::new()),
         (None, None) => return Ok(None),
     };
     let mut state = GroupState::new(core, name, head, open_events);
+    // The files don't list all leases of the saved run. This flag makes the group begin a new run before its
+    // next lease, so that no lease is handed out twice.
     state.is_inherited = true;
     Ok(Some(state))
 }
@@ -204,11 +220,14 @@ fn add_new(
     start: Start,
 ) -> Result<Arc<Shared>, GroupError> {
     let frontier = resolve(core, start)?;
+    // If an earlier group with this name has left dead letters, the run counts as a rerun: an event that
+    // fails again gets a new dead letter.
     let run = Run::new(has_dead_letters(core, name)?);
     let head = Head { options: options.clone(), frontier, run, ..Head::default() };
     let consumer = format!("{GROUP_PREFIX}{name}");
     let mut state = GroupState::new(core, name, head, Vec::new());
-    // Mark the state as changed, so that the caller's save writes it, although it has its options already.
+    // Mark the state as changed, so that the caller's save writes it. The caller's `configure` won't mark it,
+    // because the state has these options already.
     state.version += 1;
     let shared = Arc::new(Shared::new(core, core.consumers.get_or_add(&consumer)?, name, state));
     loaded.insert(consumer, Arc::clone(&shared) as _);
@@ -230,6 +249,7 @@ impl Stream {
     ) -> Result<Group, GroupError> {
         let core = self.core();
         check_definition(core, name, options)?;
+        // Keep retention from removing the event at `start` before the group's saved position protects it.
         let _pause = core.pause_retention();
         let mut loaded = lock(&core.groups);
         let shared = match load(core, &mut loaded, name, None)? {
@@ -240,6 +260,7 @@ impl Stream {
             None => add_new(core, &mut loaded, name, options, start)?,
         };
         drop(loaded);
+        // This sets the options of an existing group. For a new group, it is also the first save.
         shared.change_durably(|state| {
             state.configure(options);
             Ok(())
@@ -281,9 +302,12 @@ impl Stream {
         let core = self.core();
         let consumer = format!("{GROUP_PREFIX}{name}");
         check_writable(core)?;
-        // Report a missing group only at the end: this may be a retry of a removal that isn't replicated yet.
+        // Report a missing group only after the wait for the replicas. This may be the retry of a removal
+        // that has succeeded here, but isn't replicated yet.
         let existed = core.consumers.get(&consumer).is_some();
+        // `replace` first unloads the group, so that it can't write its files again.
         replace(core, &consumer, || self.remove_consumer(&consumer))?;
+        // Tell the replication code about the removal, and count it as a change that the next line waits for.
         core.notes.announce();
         wait_for_replicas(core)?;
         if existed { Ok(()) } else { Err(GroupError::Unknown { name: name.to_owned() }) }

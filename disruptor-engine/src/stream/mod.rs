@@ -171,6 +171,8 @@ impl StreamCore {
     pub(crate) fn next_sequence(&self) -> Sequence {
         match &*self.state() {
             State::Open(queue) | State::Suspending(queue) => queue.next_sequence(),
+            // These states have no queue in which events could wait, so the next event follows the committed
+            // ones.
             State::Idle(_) | State::Waking | State::Unavailable(_) | State::Closed => self.signal.committed(),
         }
     }
@@ -184,8 +186,9 @@ impl StreamCore {
         matches!(*self.state(), State::Closed)
     }
 
-    /// Waits while a consumer is further behind than its [`hold`](crate::Consumer::hold) allows. Returns
-    /// false if the deadline passes first.
+    /// Makes the journal's writer wait while a consumer lags behind `next`, the next event to write, by more
+    /// than the limit that it has set with [`hold`](crate::Consumer::hold). Closing the stream ends the wait.
+    /// Returns false if the deadline passes first.
     fn wait_for_consumers(&self, next: Sequence, deadline: Option<Instant>) -> bool {
         self.signal.wait_until(deadline, || !self.consumers.must_wait(next) || self.is_closed())
     }
@@ -207,10 +210,12 @@ struct Owner {
 impl Drop for Owner {
     fn drop(&mut self) {
         self.core.close();
-        // Each group refers to the stream, so this breaks a cycle.
+        // `core` holds the loaded consumer groups, and each of them holds `core`. Break that cycle.
         drop(std::mem::take(&mut *lock(&self.core.groups)));
-        // A consumer that outlives the stream must not keep the dead letters locked.
+        // Drop the stream of dead letters too. A consumer can keep `core` alive, and would otherwise keep
+        // that stream's files locked.
         drop(lock(&self.core.dead).take());
+        // Wait for the stream's threads. If this drop runs on one of them, skip it: it can't join itself.
         let own = thread::current().id();
         let threads = std::mem::take(&mut *lock(&self.core.threads));
         for thread in threads {
@@ -284,6 +289,7 @@ impl Stream {
     /// removed.
     pub fn remove_consumer(&self, name: &str) -> Result<(), Error> {
         self.core.consumers.remove(name)?;
+        // Tell the journal that it may remove the events that only this consumer needed.
         self.core.update_retention();
         Ok(())
     }
@@ -292,14 +298,17 @@ impl Stream {
     /// publishers and fires timers.
     pub fn lead(&self) {
         if self.core.is_standby() {
-            // Roll back the consumers that are ahead of this stream's events. If the rollback can't be
-            // stored, it still holds in memory, and their next save stores it.
+            // A failover can lose events, and new events then reuse their sequences. So roll back the
+            // consumers that are ahead of this stream's events, which would skip the new ones. If the
+            // rollback can't be stored, it still holds in memory, and the consumers' next save stores it.
             let _ = self.core.adopt_history(self.next_sequence());
-            // A replica that was copied after retention had removed events gets their ids only in the note.
+            // Load the ids by which duplicate publishes are recognized. If this replica was copied after
+            // retention had removed events, it has their ids only in the notes that the leader has saved.
             self.core.load_kept_ids();
         }
         // Relaxed: the flag guards no other data, and `wake` orders it before the timers' next check.
         self.core.is_standby.store(false, Ordering::Relaxed);
+        // If the replicas share their retention, this one decides from now on which events they all keep.
         self.core.lead_retention(true);
         self.core.update_retention();
         self.core.timers.wake();

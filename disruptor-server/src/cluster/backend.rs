@@ -41,6 +41,7 @@ pub(super) fn find_peers(options: &ClusterOptions, data: &Path) -> io::Result<Op
         return Ok(options.peers.clone());
     }
     let directory = data.join(DIRECTORY);
+    // Only a migration writes this file. `read_sealed` returns `InvalidData` if its checksum is wrong.
     match files::read_sealed(&directory.join(PEERS_FILE)) {
         Ok(text) => parse_peers(&text).map(Some),
         Err(error) => match error.kind() {
@@ -69,6 +70,7 @@ fn peers_unknown(cause: impl std::fmt::Display) -> io::Error {
     io::Error::other(format!("this server runs on Raft, but {cause}; start it with `--node` and `--peers`"))
 }
 
+/// Writes `PEERS_FILE` with a checksum. From then on, the server starts on Raft.
 fn write_peers(directory: &Path, peers: &Peers) -> io::Result<()> {
     files::create_directories(directory)?;
     let sealed = files::seal(&serde_json::to_vec_pretty(peers)?);
@@ -89,12 +91,14 @@ pub(super) fn start_raft(
         }
     })?;
     settings.gossip_with_peers(&raft, own);
+    // Unless another address is configured, listen on the one that this server's name has resolved to.
     raft.bind.get_or_insert(own);
     Backend::start(raft)
 }
 
 fn log_recovery(recovered: &Recovered) {
     let Recovered { name, node, .. } = recovered;
+    // The pipeline list is replicated like a pipeline, under the empty name.
     let what = if name.is_empty() { "the pipeline list".to_owned() } else { format!("pipeline `{name}`") };
     log(format_args!("{what}: recovered from the replica on `{node}`"));
 }
@@ -108,6 +112,7 @@ impl Cluster {
         self.backend().is_raft()
     }
 
+    /// Whether this server has no Raft connection to that server. On NATS, this is always false.
     pub(crate) fn has_lost(&self, node: &str) -> bool {
         self.backend().has_lost(node)
     }
@@ -127,7 +132,8 @@ impl Cluster {
         if is_dry_run {
             return Ok(());
         }
-        // The file decides: after a crash from here on, the server starts on Raft.
+        // Writing the peers commits the migration: a server that finds this file starts on Raft, even if it
+        // has crashed before the switch below.
         write_peers(&directory, peers).map_err(|error| Refusal::cannot_write_to(&directory, &error))?;
         self.switch_to_raft(raft, &names)
     }
@@ -136,14 +142,17 @@ impl Cluster {
     fn switch_to_raft(self: &Arc<Self>, raft: RaftSettings, names: &[String]) -> Result<(), Refusal> {
         let backend = Backend::start(raft)?;
         // No replica may run on NATS once one runs on Raft, so halt them all first. If a step below fails,
-        // the next round of `reconcile` reopens them.
+        // the next round of `reconcile`, which keeps this server in line with the pipeline list, reopens
+        // them.
         self.halt_together(names)?;
         let nats = std::mem::replace(&mut *lock(&self.backend), backend);
         drop(nats);
+        // Respond to the other servers' requests, which arrive through the new backend from now on.
         dispatch::serve(self)?;
         // These warnings were about NATS.
         lock(&self.state).findings.backend.clear();
         log(format_args!("cluster: this server has moved from NATS to Raft"));
+        // Start each halted replica again. `follow` uses the current backend, which is Raft.
         for name in names {
             if let Some(record) = self.record(name) {
                 self.follow(name, record)?;
@@ -174,6 +183,7 @@ impl Cluster {
         let raft =
             self.settings.for_raft(&self.options, peers, &self.url, directory).map_err(|it| invalid(&it))?;
         let address = raft.bind.unwrap_or(raft.address().map_err(|it| invalid(&it))?);
+        // This only tests the port. The listener is dropped at once, and Raft binds the port when it starts.
         if let Err(error) = TcpListener::bind(address) {
             let problem = Problem::new(format!("cannot listen on {address}: {error}"));
             return Err(Refusal::Conflict(problem.help("Raft needs the gossip port for TCP, too")));
@@ -181,7 +191,8 @@ impl Cluster {
         Ok(raft)
     }
 
-    /// Halts these replicas at the same time, and returns the first error once all have been tried.
+    /// Stops the replication of these pipelines, all at the same time and without waiting for a handover.
+    /// Returns the first error once all have been tried.
     fn halt_together(&self, names: &[String]) -> Result<(), Refusal> {
         let results: Vec<_> = thread::scope(|scope| {
             let halt = |name| scope.spawn(move || self.halt(name, Duration::ZERO));
@@ -213,10 +224,13 @@ impl Cluster {
     /// Refuses to count a server as lost that an interrupted migration may have left on NATS. Raft hears
     /// nothing of such a server, although it may be acknowledging events.
     fn ensure_none_is_on_nats(&self, lost: &[String]) -> Result<(), Refusal> {
-        // The cluster on Raft begins only once all servers have moved.
+        // The cluster on Raft begins only once all servers have moved. If this server has joined it, none can
+        // still be on NATS.
         if self.backend().has_joined_raft() {
             return Ok(());
         }
+        // Gossip runs with both backends. So a server that is active in gossip, but has no Raft connection to
+        // this one (`has_lost`), may be on NATS.
         let members = self.membership.members();
         let is_in_gossip = |name: &str| members.named(name).is_some_and(Member::is_active);
         let Some(name) = lost.iter().find(|name| is_in_gossip(name) && self.has_lost(name)) else {
@@ -233,7 +247,8 @@ impl Cluster {
     /// on a surviving server. `lost` names the lost servers, and `None` means those that are silent. Returns
     /// what was recovered.
     pub(crate) fn recover(&self, lost: Option<&[String]>) -> Result<Vec<Recovered>, Refusal> {
-        // All rounds use the same servers, so a survivor that falls silent in between isn't left out.
+        // Decide only once which servers are lost. A survivor that falls silent between two rounds then
+        // doesn't count as lost in the second.
         let lost = self.plan_recovery(lost)?.lost;
         let mut all = Vec::new();
         // Once the pipeline list is recovered, this server may learn of pipelines that need another round.
@@ -251,7 +266,8 @@ impl Cluster {
         Ok(all)
     }
 
-    /// Tries to reconcile this server with the pipeline list, until that succeeds or the round's time is up.
+    /// Brings this server's replicas in line with the pipeline list, which may name pipelines that are new to
+    /// it. Retries until that succeeds, for at most `RECOVERY_ROUND_TIMEOUT`.
     fn reconcile_after_recovery(&self) {
         let deadline = Instant::now() + RECOVERY_ROUND_TIMEOUT;
         while self.reconcile().is_err() && Instant::now() < deadline {
@@ -273,8 +289,8 @@ impl Cluster {
     pub(crate) fn leads_log(&self, name: &str) -> Result<bool, Error> {
         let Some(id) = self.id_of(name) else { return Ok(false) };
         let Some(last_epoch) = self.backend().last_epoch(name, id)? else { return Ok(false) };
-        // Read the status after the log. An older status could lack an epoch that this server has just begun,
-        // which would then look like another leader's.
+        // Each new leader begins a higher epoch. Read this server's status after the log: an older status
+        // could lack an epoch that this server has just begun, which would then look like another leader's.
         Ok(self.status(name).is_some_and(|status| status.role == Role::Leader && status.epoch >= last_epoch))
     }
 
@@ -283,10 +299,13 @@ impl Cluster {
     pub(crate) async fn read_index(&self, name: &str) -> Result<Sequence, Error> {
         if let Some(id) = self.id_of(name) {
             let committed = self.backend().read_index(name, id).await?;
+            // `committed` is the sequence after the last committed entry.
             return Ok(committed - 1);
         }
-        // The log is local. If it has yet to be replicated, as after a restore, the cluster may have a newer
-        // one. Before its first round with the pipeline list, this server can't rule that out.
+        // This server has no replica, so its log is local. If that log has yet to be replicated, as after a
+        // restore, the cluster may have a newer one. `wanted` has the configured pipelines that aren't in the
+        // pipeline list yet. Until this server has first acted on that list (`has_reconciled`), it can't rule
+        // out a newer log either.
         let is_wanted = lock(&self.state).wanted.iter().any(|wanted| wanted.name == name);
         if is_wanted || !self.has_reconciled() {
             let reason =

@@ -103,6 +103,8 @@ impl Failure {
     /// Returns true if the operator can [skip](crate::Service::skip) the cause of this failure.
     #[must_use]
     pub fn can_be_skipped(&self) -> bool {
+        // A skip names a sequence. An input that was answered can't be skipped, because its caller may rely
+        // on that reply.
         matches!(self.kind, FailureKind::Input | FailureKind::Timer(_) | FailureKind::Effect)
             && self.sequence.is_some()
             && !self.is_answered

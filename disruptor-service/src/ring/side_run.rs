@@ -6,6 +6,9 @@
 //! the effects. Both share the effects' ports, so positions and follow-up calls work as usual. Once the
 //! effects have caught up, both runs end, and an ordinary one starts from a fresh snapshot. A stage process
 //! serves both runs, each on its own ring.
+//!
+//! A *run* is one start of the service's ring and stages, which begins with a recovery. Its *collector* is
+//! the last stage, which answers calls and writes outputs.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -28,7 +31,8 @@ enum Activity {
     #[default]
     BetweenBatches,
     InBatch,
-    /// The gate shows the progress of the other run.
+    /// The run is a side run. `Gate`, which admits the service's calls, then stores the progress of the other
+    /// run. So this run's collector keeps its own progress in `processed`.
     Aside {
         processed: Sequence,
     },
@@ -70,6 +74,7 @@ impl SideRun {
     /// Notes that the collector has ended its batch, and has handled every entry below `next`.
     pub(crate) fn end_batch(&self, next: Sequence) {
         match &mut *lock(&self.0) {
+            // A side run stays one, and only records its progress. Any other run can be set aside again.
             Activity::Aside { processed } => *processed = next,
             activity => *activity = Activity::BetweenBatches,
         }

@@ -9,6 +9,9 @@
 //! For compatibility, note that earlier releases treat every key that has a value as a pipeline, and ignore
 //! keys with a delete marker. All reads go to the NATS server that leads the bucket. A lagging NATS replica
 //! could return a stale value, which would look as if the list had been rolled back.
+//!
+//! A *slot* is the state of one key: vacant, a listing or a delete marker, with the revision of its last
+//! write. The bucket is a JetStream stream with one subject for each key, and this module uses it as such.
 
 use async_nats::jetstream::context::{PublishError, PublishErrorKind};
 use async_nats::jetstream::message::{PublishMessage, StreamMessage};
@@ -35,8 +38,8 @@ const READ: &str = "read the list of pipelines";
 const DELETE: &str = "delete the pipeline";
 
 impl Nats {
-    /// Reads the list, and creates its bucket if that is missing. With `only`, the slots of other names may
-    /// be left out.
+    /// Reads the list, and creates its bucket if that is missing. If `only` names a pipeline, the result may
+    /// lack the slots of all other pipelines.
     pub(crate) fn list(&self, only: Option<&str>) -> Result<List, Error> {
         self.block_on(async || {
             let stream = list_name(self.settings());
@@ -45,6 +48,8 @@ impl Nats {
                 return Ok(List::default());
             };
             let mut list = unread_list(&bucket);
+            // The version changes with every write, so the same version means that no key must be read. It
+            // doesn't cover the bucket's time of creation, so that time isn't taken from the cache.
             if let Some(cached) = self.cached_list(list.version) {
                 return Ok(List { created_micros: list.created_micros, ..cached });
             }
@@ -62,9 +67,10 @@ impl Nats {
         lock(&self.last_list).as_ref().filter(|last| last.version == version).cloned()
     }
 
-    /// Reads the slots and the tombstones into `list`. With `only`, it reads no slot of another name.
+    /// Reads the slots and the tombstones into `list`. If `only` names a pipeline, this reads only that
+    /// pipeline's slot, but still all tombstones.
     async fn read_slots(&self, list: &mut List, only: Option<&str>) -> Result<(), Error> {
-        // A tombstone's key says everything, so only the keys that are pipelines' names must be read.
+        // A tombstone has its name and id in its key, and no value. So only the other keys must be read.
         let mut names = Vec::new();
         for key in self.keys().await? {
             if let Some((name, id)) = split_tombstone_key(&key) {
@@ -76,7 +82,8 @@ impl Nats {
         }
         let slots = stream::iter(names).map(|name| async { self.slot(&name).await.map(|it| (name, it)) });
         list.slots = slots.buffer_unordered(PARALLEL_REQUESTS).try_collect().await?;
-        // If a pipeline was deleted after the keys were listed, only its slot shows the tombstone.
+        // If a pipeline was deleted after `keys` returned, the loop above has missed its tombstone. The
+        // delete marker under its name has the id too, so take the tombstone from there.
         for (name, slot) in &list.slots {
             if let Content::Deleted(Some(id)) = slot.content {
                 list.tombstones.insert((name.clone(), id));
@@ -132,17 +139,22 @@ impl Nats {
             Content::Deleted(None) => true,
             // Another pipeline has taken the name.
             Content::Declared(listing) if listing.id != id => true,
+            // A deletion writes the tombstone first, so even a pipeline that is still listed may be deleted.
             _ => self.has_tombstone(name, id).await?,
         })
     }
 
+    /// Whether the pipeline with this id has a tombstone. Returns false if the bucket is missing.
     pub(crate) async fn has_tombstone(&self, name: &str, id: u64) -> Result<bool, Error> {
         let has_list = self.stream_info::<Value>(READ, &list_name(self.settings())).await?.is_some();
+        // A tombstone is an empty delete marker, so it is enough that its key was ever written.
         Ok(has_list && self.slot(&tombstone_key(name, id)).await?.content != Content::Vacant)
     }
 
     /// Returns all keys of the bucket, including those with a delete marker.
     async fn keys(&self) -> Result<Vec<String>, Error> {
+        // Each key is a subject of the bucket's stream. With the wildcard filter `>`, the stream's info lists
+        // all its subjects, one page for each request.
         let subject = format!("STREAM.INFO.{}", list_name(self.settings()));
         let prefix = list_subject(self.settings(), "");
         let mut keys = Vec::new();
@@ -236,7 +248,9 @@ fn refusal_of(error: &PublishError) -> Option<&jetstream::Error> {
 fn read_slot(message: &StreamMessage) -> Result<Slot, serde_json::Error> {
     let written_micros = (message.time.unix_timestamp_nanos() / 1000) as u64;
     let slot = Slot { written_micros, revision: message.sequence, ..Slot::default() };
+    // A listing has no such header, or has `PUT` in it. Any other operation is a delete marker.
     if message.headers.get(OPERATION).is_some_and(|operation| operation.as_str() != "PUT") {
+        // An earlier release's marker is empty. It becomes `null` here, and so has no id.
         let marker: Value = serde_json::from_slice(&message.payload).unwrap_or_default();
         return Ok(Slot { content: Content::Deleted(marker["id"].as_u64()), ..slot });
     }

@@ -22,6 +22,7 @@ impl Nats {
         let mut requests = subscribed.map_err(|error| Error::nats("listen to other nodes", error))?;
         self.runtime().spawn(async move {
             while let Some(request) = requests.next().await {
+                // `reply` is the subject on which the requesting node waits for the response.
                 let Some(reply) = request.reply else { continue };
                 let client = client.clone();
                 let respond = Arc::clone(&respond);
@@ -45,8 +46,8 @@ impl Nats {
         timeout: Duration,
     ) -> Result<Option<Vec<u8>>, Error> {
         let request = Request::new().payload(request.into()).timeout(None);
-        // Add our own timeout, because the NATS client's timeout doesn't cover the time spent waiting for
-        // space in its send queue.
+        // The NATS client's timeout is turned off above, because it doesn't cover the time spent waiting for
+        // space in the client's send queue. This timeout covers that wait too.
         let response = self.block_on(async || {
             let sent = self.client().send_request(self.request_subject(node), request);
             tokio::time::timeout(timeout, sent).await

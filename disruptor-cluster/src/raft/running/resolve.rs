@@ -1,4 +1,8 @@
 //! Makes one replica's history authoritative, at an operator's request.
+//!
+//! A `History` is the id of a Raft log, and holds no events. It has the cluster's id and a *generation*, and
+//! replaces that cluster's histories of earlier generations. A `Standing` is a replica's report about itself,
+//! with its history and its vote.
 
 use std::io;
 use std::time::Duration;
@@ -19,11 +23,14 @@ const REOPEN_TIMEOUT: Duration = Duration::from_secs(60);
 impl Replica {
     /// Makes this replica the only voter of a history that replaces all others.
     pub(crate) async fn resolve(&self, node: &Node) -> io::Result<()> {
-        // A node whose disk is a copy normally waits for its peers before it votes. The operator's request
-        // implies that the absent peers are lost, so stop waiting for them.
+        // A node whose directory is a copy, such as a restored one, may be outdated. It normally waits for
+        // its peers before it votes. The operator's request implies that the absent peers are lost, so stop
+        // waiting for them.
         self.endpoint.identity.note_lost_peers();
-        // The time to reopen counts from now, because `resolve_list` can hang while it reads from the disk.
+        // The replica begins its new history by reopening, and gives that up after this deadline. The time
+        // counts from now, because `resolve_list` can hang while it reads from the disk.
         let deadline = Some(Instant::now() + REOPEN_TIMEOUT);
+        // `REGISTRY` is the Raft group that replicates the list of pipelines.
         if self.key == Key::REGISTRY {
             self.resolve_list(node, deadline).await
         } else {
@@ -34,7 +41,8 @@ impl Replica {
     /// Begins a new history for the list of pipelines. The cluster's id comes from a replica that remembers
     /// it, or else from the list's contents. If neither has it, a new id is drawn.
     async fn resolve_list(&self, node: &Node, deadline: Option<Instant>) -> io::Result<()> {
-        // A replica forgets the id when it loses its checkpoint.
+        // `lineage` is the replica's history, which includes the cluster's id. The replica forgets both when
+        // it loses its checkpoint.
         let has_forgotten_id = self.standing().lineage().is_none();
         let listed_id = if has_forgotten_id { node.listed_cluster().await? } else { None };
         let standings = Standings::gather(self).await;
@@ -46,6 +54,7 @@ impl Replica {
     /// Begins a new history for a pipeline. Fails if neither the node nor a replica knows the cluster's id.
     async fn resolve_pipeline(&self, node: &Node, deadline: Option<Instant>) -> io::Result<()> {
         let standings = Standings::gather(self).await;
+        // `lost` is the error that says that another server can't be reached.
         let cluster = node.cluster_id().or(standings.cluster_id()).ok_or_else(lost)?;
         self.replace_histories(cluster, &standings, deadline);
         Ok(())
@@ -57,6 +66,8 @@ impl Replica {
         let generation = standings.latest_generation() + 1;
         let term = standings.latest_term();
         tracing::debug!(group = self.key.name, generation, "this replica becomes authoritative");
+        // The order only starts the change: the replica reopens, and then begins the history as its only
+        // voter.
         let seed = Seed { history: History::begin(cluster, generation), term, deadline };
         self.order(Order::Reopen(Repair::Seed(seed)));
     }
@@ -69,6 +80,7 @@ struct Standings {
 }
 
 impl Standings {
+    /// Asks the other nodes for the standings of their replicas, and adds this replica's own.
     async fn gather(replica: &Replica) -> Self {
         let others = replica.survey().await;
         Self { own: replica.standing(), others }
@@ -88,7 +100,8 @@ impl Standings {
         self.all().filter_map(Standing::generation).max().unwrap_or(0)
     }
 
-    /// Returns the highest term. An epoch on NATS counts too, because Raft's terms continue after it.
+    /// Returns the highest term. A replica that has migrated from NATS also has an *epoch*, by which NATS
+    /// replication numbers its leaders. Raft's terms continue after that epoch, so it counts too.
     fn latest_term(&self) -> u64 {
         self.all().map(|it| it.past.nats_epoch().max(it.vote.term)).max().unwrap_or(0)
     }

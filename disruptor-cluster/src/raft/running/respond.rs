@@ -1,4 +1,8 @@
 //! Responds to the calls of other nodes.
+//!
+//! A *group* is a Raft group: the replicas of one pipeline, or of the list of pipelines. A *call* is a
+//! request to one replica of a group, and not a service's call. A *history* is the id of a Raft log. A
+//! recovery by an operator begins a new history, which *supersedes* the earlier ones.
 
 use std::io;
 use std::sync::Arc;
@@ -19,8 +23,8 @@ use crate::raft::world::World;
 /// A follower takes no more entries while this many committed bytes wait to be applied.
 const MAX_UNAPPLIED_BYTES: u64 = 64 << 20;
 
-/// The same for events that a full disk doesn't take. Up to here, progress still arrives, which lets
-/// retention make room.
+/// A follower whose disk is full takes no more entries while this many bytes of events wait for its journal.
+/// Below this limit, entries with the consumers' progress still arrive, which lets retention make room.
 const MAX_UNSTORED_BYTES: usize = 4 << 20;
 
 fn refusal(error: impl ToString) -> Reply {
@@ -28,13 +32,15 @@ fn refusal(error: impl ToString) -> Reply {
 }
 
 /// Decodes a request from another node, carries it out, and sends the reply. Errors are sent as refusals.
-/// A request that may block is passed to a job, which sends the reply itself.
+/// A request that may block is passed to a job, which sends the reply itself. The reply carries the request's
+/// `number`, by which the caller matches the two.
 pub(super) async fn respond(node: Arc<Node>, Incoming { caller, link, number, request }: Incoming) {
     let world = &*node.endpoint.world;
     let Ok(decoded) = link.decode(request, world).await else {
         return link.send(number, &refusal("the request is unknown; run the same version on all servers"));
     };
     let reply = match decoded {
+        // A request for the application. `relay` is the function that it has registered to respond.
         Request::Relay(request) => match lock(&node.relay).clone() {
             Some(relay) => {
                 let job = move || link.send_large(number, &Reply::Relayed(relay(&request).into()));
@@ -43,11 +49,13 @@ pub(super) async fn respond(node: Arc<Node>, Incoming { caller, link, number, re
             // This tells the caller that the node serves no relayed requests.
             None => Reply::Done,
         },
+        // A damaged replica asks for data. `site` reads this replica's files, even if it isn't open.
         Request::Salvage(key, history, wanted) => match node.site(&key) {
             Ok(site) => return respond_from_disk(world, link, number, move || site.salvage(history, wanted)),
             Err(error) => refusal(error),
         },
         Request::GiveUp(key) => let_give_up(&node, &key).unwrap_or_else(refusal),
+        // The leader of `term` is reopening its replica. For a short time, leave the election to it.
         Request::Returning(key, term) => {
             node.returns.expect(key, caller.disk, term);
             Reply::Done
@@ -68,7 +76,8 @@ pub(super) async fn respond(node: Arc<Node>, Incoming { caller, link, number, re
     link.send(number, &reply);
 }
 
-/// Allows this node's replica of a group to open without what is damaged.
+/// During an operator's recovery, allows this node's replica of a group to drop damaged data that no other
+/// replica has, so that it can open.
 fn let_give_up(node: &Node, key: &Key) -> io::Result<Reply> {
     node.site(key)?.let_give_up();
     Ok(Reply::Done)
@@ -91,7 +100,8 @@ fn require_same_history(own: Option<History>, theirs: Option<History>) -> Result
     if own.is_some() && own == theirs { Ok(()) } else { Err(refusal("the replica has another history")) }
 }
 
-/// Reads and encodes a large reply in a job, because both would hold up the thread of all groups.
+/// Reads, encodes and sends a large reply in a blocking job. All groups share the current thread, so reading
+/// or encoding here would hold them all up.
 fn respond_from_disk(
     world: &dyn World,
     link: Arc<Link>,
@@ -110,7 +120,7 @@ impl Replica {
     fn admit_call(&self, theirs: Option<History>, call: &Call) -> Result<(), Reply> {
         let own = self.history();
         match call {
-            // These calls are for replicas of any history.
+            // A survey asks which history a replica has, and a resolve replaces it. Neither needs a match.
             Call::Survey { .. } | Call::Resolve => Ok(()),
             Call::Raft(to, _) => {
                 self.refuse_if_superseded(own, theirs)?;
@@ -141,8 +151,9 @@ impl Replica {
         Ok(())
     }
 
-    /// Refuses a message of Raft that is for another id. While this disk may be a copy, it refuses all of
-    /// Raft's messages, because a copy may lack votes or entries.
+    /// Refuses a message of Raft that is for another id, such as one that this replica had before it started
+    /// over. While this node's directory may be an outdated copy, this refuses all of Raft's messages,
+    /// because a copy may lack votes or entries.
     fn require_own_id(&self, to: ReplicaId) -> Result<(), Reply> {
         if to != self.id {
             return Err(refusal("that replica no longer exists"));
@@ -155,23 +166,31 @@ impl Replica {
 
     /// Responds to a call of another node, or of this one.
     ///
-    /// Rare calls are boxed, because the future of every append would otherwise have their size.
+    /// The futures of rare calls are boxed. This function's future would otherwise be as large as the largest
+    /// of them, even for an append.
     pub(crate) async fn respond(&self, node: &Node, caller: &Member, call: Call) -> io::Result<Reply> {
         Ok(match call {
             Call::Raft(_, message) => self.pass_to_raft(caller, message).await?,
             Call::Survey { is_first } => {
+                // The caller has just begun to look for a leader. If this replica is looking too, wake it, so
+                // that it surveys the others again.
                 if is_first {
                     self.has_company.notify_one();
                 }
                 Reply::Standing(Box::new(self.standing()))
             }
+            // A follower's long poll: the leader replies only once its view differs from `known`.
             Call::Watch(report, known) => Box::pin(self.hold_watch(caller, report, known)).await?,
             Call::HandOver(to) => {
                 self.order(Order::HandOver(to));
                 Reply::Done
             }
+            // For a linearizable read: confirm that this replica leads, and return its committed sequence.
             Call::ReadIndex => {
-                // The list stays readable, so that the server can tell which pipelines are affected.
+                // A rival is a replica with a conflicting history, as after two recoveries at once. If it
+                // prevails, this side takes no events, and refuses these reads too. Only the list of
+                // pipelines (`REGISTRY`) stays readable, so that the server can tell which pipelines are
+                // affected.
                 if let Some(rival) = self.rival(node).filter(|it| it.prevails && self.key != Key::REGISTRY) {
                     return Err(io::Error::other(rival.alert));
                 }
@@ -180,7 +199,9 @@ impl Replica {
                 Reply::Sequence(self.machine.stream.committed())
             }
             Call::Resolve => Box::pin(self.resolve(node)).await.map(|()| Reply::Done)?,
+            // Appends an edit to the list of pipelines.
             Call::Publish(event) => Reply::Sequence(Box::pin(node.registry.publish(&event)).await?),
+            // Another long poll: the leader replies once this follower falls behind.
             Call::WatchLag(follower) => Box::pin(self.hold_lag_watch(follower)).await?,
             Call::Remove(name) => Box::pin(self.remove_voter(&name)).await?,
             Call::Fetch(fetch) => self.machine.unblock(|machine| machine.fetch(fetch)).await?,
@@ -201,6 +222,7 @@ impl Replica {
     fn unapplied_bytes(&self) -> u64 {
         let applied = self.machine.state().applied.last;
         let log = self.machine.log.state();
+        // Both sizes reach to the end of the log, so their difference is the part between the two entries.
         let after_applied = log.bytes_from(next_index(applied));
         let after_committed = log.bytes_from(next_index(log.committed));
         after_applied.saturating_sub(after_committed)
@@ -210,8 +232,10 @@ impl Replica {
     /// handing over to the candidate.
     fn vote_request(&self, candidate: Ballot, last: Option<Id>, is_transfer: bool) -> VoteRequest<Types> {
         let own = self.vote();
-        // A replica refuses its vote during its leader's lease, so a handover must end that lease. The leader
-        // that hands over has an earlier term than the candidate. A newer leader keeps its lease.
+        // A replica refuses its vote during its leader's lease, so a handover must end that lease. It does so
+        // by naming this replica's current vote in `leadership_transfer_from`. The leader that hands over has
+        // an earlier term than the candidate. If this replica already follows a newer leader, that leader
+        // keeps its lease.
         let ends_lease = is_transfer && own.term < candidate.term;
         VoteRequest {
             vote: candidate.into(),
@@ -240,10 +264,12 @@ impl Replica {
     /// Returns the reason if the message brings entries or a snapshot that the replica can't take now.
     fn reason_to_refuse(&self, message: &Protocol) -> Option<&'static str> {
         match message {
+            // An empty append, such as a heartbeat, brings nothing to store.
             Protocol::Append { entries, .. } if entries.is_empty() => None,
             Protocol::Append { .. } if !self.has_room_for_entries() => {
                 Some("the replica's disk is full, or too slow")
             }
+            // The replica is still copying the leader's stream, and entries wouldn't bring what it lacks.
             Protocol::Append { .. } if self.machine.state().is_partial => Some("the replica is catching up"),
             // openraft would confirm a second snapshot while the first is still being installed.
             Protocol::Snapshot { .. } if self.machine.state().installing.is_some() => {
@@ -260,8 +286,9 @@ impl Replica {
         }
         Ok(match message {
             Protocol::Append { vote, previous, entries, committed, checked } => {
-                // `checked` is the range of calls whose outputs the leader's service has checked. They are
-                // committed, so the range is valid even if the sender no longer leads.
+                // `checked` is a range of a service's calls, whose outputs the service has checked on the
+                // leader. This standby needn't check them again. The calls are committed, so the range is
+                // stored before openraft checks whether the sender still leads.
                 self.machine.stream.set_checked(checked);
                 let prev_log_id = previous.map(Into::into);
                 let leader_commit = committed.map(Into::into);
@@ -284,12 +311,16 @@ impl Replica {
                 Reply::Done
             }
             Protocol::Snapshot { vote, applied } => {
+                // The message has no events. So connect to the sender, and attach a function that copies its
+                // stream. The state machine calls that function when it installs the snapshot.
                 let origin = Box::pin(self.origin(caller.disk, self.history())).await?;
                 let snapshot = applied.into_snapshot(Some(origin.into_copy()));
                 let installing = Box::pin(self.raft.install_full_snapshot(vote.into(), snapshot));
                 let response = installing.await.map_err(io::Error::other)?;
                 Reply::Vote(response.vote.into())
             }
+            // The leader has found that this replica lacks entries that it had acknowledged. Raft can't rely
+            // on such a replica, so it reopens with a new id.
             Protocol::Forgot => {
                 self.order(Order::Reopen(Repair::Forget("it has lost entries that it had acknowledged")));
                 Reply::Done

@@ -27,7 +27,8 @@ pub(crate) type Socket = Box<dyn Io>;
 pub(crate) type Opening = BoxFuture<'static, io::Result<Socket>>;
 
 pub(crate) trait World: Send + Sync {
-    /// Looks the address up, which takes as long as the name server does. The caller limits only the rest.
+    /// Looks the address up, and returns an `Opening`, which connects when it is awaited. The caller's
+    /// timeout covers only the `Opening`, so the lookup may take as long as the name server does.
     fn dial<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Opening>>;
 
     fn accept(&self) -> BoxFuture<'_, io::Result<Opening>>;
@@ -59,7 +60,8 @@ pub(crate) trait World: Send + Sync {
 }
 
 impl dyn World {
-    /// Starts a blocking job, which finishes even if the future is dropped.
+    /// Starts a blocking job at once, and returns a future of its result. The job finishes even if the future
+    /// is dropped. If the job panics, the panic continues in the task that awaits the future.
     pub(crate) fn unblock<T: Send + 'static, F: FnOnce() -> T + Send + 'static>(
         &self,
         job: F,
@@ -69,7 +71,8 @@ impl dyn World {
         async move {
             match result.await {
                 Ok(result) => result.unwrap_or_else(|panic| resume_unwind(panic)),
-                // The runtime is shutting down, and will drop this task, too.
+                // The job was dropped without running. So the runtime is shutting down, and will drop this
+                // task, too.
                 Err(_) => std::future::pending().await,
             }
         }

@@ -17,6 +17,11 @@
 //! A leader doesn't close outputs that are damaged, are outdated or begin late, since its calls need them. It
 //! reports the problem, which makes it hand over, and repairs them as a standby. Only the leader runs the
 //! stages that read the outputs, and it starts them only after it has imported the last leader's progress.
+//!
+//! A replica has *diverged* if it computes other results than the log records. An operator can *accept* that,
+//! which makes this replica's outputs the right ones, and the other replicas' outputs *outdated*. A note in
+//! the log records each acceptance. A *mirror* is a handle with which replication reads and sets a stream's
+//! progress, notes and retention. The *change lock* lets one thread at a time change the server's pipelines.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
@@ -109,7 +114,7 @@ struct Open {
     /// When this leader last looked for an acceptance without a note.
     noted_acceptance: Option<Instant>,
     backfill: Option<Backfill>,
-    /// How many notes of the outputs the log has.
+    /// How many saves of the outputs' notes the last export has copied into the log's notes.
     exported_notes: u64,
     damage: Option<String>,
     /// Whether the next turn follows without a pause.
@@ -141,7 +146,7 @@ impl Keeper {
     }
 
     /// Logs a turn's error unless the last turn had the same. Then tells the replica what is wrong with the
-    /// outputs, if anything.
+    /// outputs, if anything. A replica with such a problem reports that it isn't ready to lead.
     fn report(&mut self, error: Option<String>) {
         if error != self.logged
             && let Some(error) = &error
@@ -156,7 +161,8 @@ impl Keeper {
     fn pause(&mut self) {
         let is_busy = std::mem::take(&mut self.open.is_busy);
         if self.repairer.has_closed_outputs() {
-            // A repair has failed. Each attempt to open the outputs reads their files under the change lock.
+            // A repair has failed, and each turn tries to reopen the outputs. That reads their files under
+            // the change lock, so pause for longer than usual.
             thread::sleep(DONOR_INTERVAL);
         } else if !is_busy {
             thread::sleep(TURN_INTERVAL);
@@ -168,7 +174,8 @@ impl Keeper {
         let reopened = self.repairer.reopen(cluster);
         let name = outputs_name(&self.host.name);
         let Some(outputs) = cluster.pipelines.get(&name) else {
-            // Ignore a failure to reopen them: the outputs may be too damaged to open, and need a repair.
+            // The outputs aren't open. Ignore the error in `reopened`: they may be too damaged to open, and
+            // `check_unopened` then repairs them.
             return self.check_unopened(cluster, &name);
         };
         reopened?;
@@ -185,6 +192,7 @@ impl Keeper {
         }
         let Some(log) = cluster.pipelines.get(&self.host.name) else { return Ok(()) };
         self.forget_if_reopened(&log, &outputs);
+        // The log is still being fetched, and the outputs can be judged only against a complete log.
         if state == LogState::Restoring {
             return Ok(());
         }
@@ -197,7 +205,8 @@ impl Keeper {
             leads,
             is_replicated: log.pipeline.spec().is_replicated(),
         };
-        // A repair can take seconds, and must not keep the log open meanwhile.
+        // A repair or a replacement can take seconds. `log` is dropped before either, so that this turn
+        // doesn't keep the log's pipeline open meanwhile.
         match self.examine(&turn)? {
             Condition::Usable => self.serve(&turn),
             Condition::Incomplete => Ok(()),
@@ -215,6 +224,7 @@ impl Keeper {
     /// Repairs outputs that are too damaged to open. Any other failure to open them is returned.
     fn check_unopened(&mut self, cluster: &Cluster, name: &str) -> Result<(), BoxError> {
         let Some(problems) = cluster.pipelines.failure(name) else { return Ok(()) };
+        // An empty path tells the repairer that it isn't known which file is damaged.
         let unknown_file = Path::new("");
         if has_damage(&problems)
             && let Some(cure) = self.repairer.find_cure(cluster, unknown_file)
@@ -224,7 +234,8 @@ impl Keeper {
         Err(format!("`{name}` isn't open: {}", describe(&problems)).into())
     }
 
-    /// Starts over with unchecked outputs if either pipeline has been opened since the last turn.
+    /// Starts over with unchecked outputs if the log or the outputs have been opened since the last turn.
+    /// Each opening creates a new `Hosted`, so comparing the pointers detects it.
     fn forget_if_reopened(&mut self, log: &Arc<Hosted>, outputs: &Arc<Hosted>) {
         let stream = outputs.pipeline.stream();
         let log = Arc::downgrade(log);
@@ -246,7 +257,8 @@ impl Keeper {
         if !turn.is_replicated {
             return Ok(Condition::Usable);
         }
-        // Damage is dealt with first, because `misfit` reads the outputs.
+        // Damage is dealt with first, because `misfit` reads the outputs. If there is no cure in this turn,
+        // the examination goes on, and `serve` marks the outputs as wrong.
         if let Some(file) = damaged_file
             && let Some(cure) = self.prepare_cure(turn, &file)?
         {
@@ -261,7 +273,8 @@ impl Keeper {
         if is_before_run { self.examine_filling(turn) } else { Ok(Condition::Usable) }
     }
 
-    /// Remembers the damage in the outputs of a replicated service, and returns the damaged file.
+    /// Stores the outputs' current damage in `open.damage`, where it counts as a problem, and returns the
+    /// damaged file. Damage in the outputs of a local service is ignored here.
     fn record_damage(&mut self, turn: &Turn<'_>) -> Option<PathBuf> {
         // A file that a crash may have torn doesn't count, because the stream uses its other copy.
         let damage = turn.outputs.stream().damage().filter(|it| turn.is_replicated && !it.may_be_torn);
@@ -275,6 +288,7 @@ impl Keeper {
         if turn.leads {
             return Ok(None);
         }
+        // This asks the other servers whether they can supply the outputs, at most once per `DONOR_INTERVAL`.
         let cure = self.repairer.find_cure(turn.cluster, file);
         if cure == Some(Cure::Replace) {
             self.prepare_replacement(turn)?;
@@ -282,7 +296,8 @@ impl Keeper {
         Ok(cure)
     }
 
-    /// Sets the first sequence of the stream that is to replace the outputs.
+    /// Makes the stream that is to replace the outputs begin at the first output that the service can compute
+    /// from this log.
     fn prepare_replacement(&self, turn: &Turn<'_>) -> Result<(), BoxError> {
         self.host.set_first_output(first_output(turn.log)?);
         Ok(())
@@ -294,14 +309,19 @@ impl Keeper {
         Ok(match self.fill(turn)? {
             Filled::Done => {
                 self.open.backfill = None;
+                // Only the outputs after this point are this replica's own, which a divergence can make
+                // wrong.
                 self.open.outputs_at_start = turn.outputs.stream().committed();
                 Condition::Usable
             }
             Filled::More => {
+                // More outputs are ready to be copied, so skip the pause after this turn.
                 self.open.is_busy = true;
                 Condition::Incomplete
             }
             Filled::Waiting => Condition::Incomplete,
+            // The copy must begin at `first`. A stream's first sequence is fixed when it is created, so the
+            // stream, which is still empty, must be replaced.
             Filled::BeginAt(first) => {
                 self.host.set_first_output(first);
                 Condition::Misfit { reason: "it begins at another sequence" }
@@ -317,8 +337,10 @@ impl Keeper {
         }
         let (_, failure) = self.host.backend.phase();
         let is_wrong = failure == Some(FailureKind::Diverged) || self.open.damage.is_some();
+        // Other servers copy these outputs only while they are marked as `Complete`.
         let state = if is_wrong { OutputsState::Wrong } else { OutputsState::Complete };
         self.host.replica.set_outputs(state);
+        // This attaches the service to its log and its outputs, unless an earlier turn has done so.
         self.host.advance_log(LogState::Restored, LogState::Usable);
         if turn.leads {
             self.lead_stages(turn)?;
@@ -330,7 +352,7 @@ impl Keeper {
         self.finish_acceptance(turn)
     }
 
-    /// Like `serve`, for a service that isn't replicated.
+    /// Lets a service that isn't replicated use its outputs, and starts the stages that read them.
     fn serve_local(&self, turn: &Turn<'_>) {
         self.host.advance_log(LogState::Restored, LogState::Usable);
         let takes_over = turn.leads && !self.host.replica.runs_stages();
@@ -342,6 +364,7 @@ impl Keeper {
         }
     }
 
+    /// Starts the stages that read the outputs, and lets this server decide which outputs all replicas keep.
     fn take_over_stages(&self, turn: &Turn<'_>) {
         tracing::debug!(service = self.host.name, "taking over the stages of the outputs");
         turn.mirror.lead_retention(true);
@@ -349,6 +372,7 @@ impl Keeper {
         turn.outputs.resume();
     }
 
+    /// Stops the stages that read the outputs, and leaves it to the leader to decide which outputs are kept.
     fn stop_stages(&self, outputs: &Pipeline, mirror: &Mirror) {
         mirror.lead_retention(false);
         self.host.replica.set_runs_stages(false);
@@ -362,8 +386,8 @@ impl Keeper {
             return Ok(());
         }
         if acceptance::unnoted_acceptance(turn.log)?.is_some() {
-            // Don't wait for the lock, because its holder may be waiting for this turn to release the log.
-            // The next turn tries again.
+            // Writing the note needs the change lock. Don't wait for it, because its holder may be waiting
+            // for this turn to drop its handle to the log. The next turn tries again.
             let Some(_one_at_a_time) = turn.cluster.pipelines.try_lock_changes() else { return Ok(()) };
             turn.cluster.note_acceptance(&self.host.name, turn.log)?;
         }
@@ -399,7 +423,8 @@ impl Keeper {
 
     /// Stores the progress of the outputs' stages and groups in the log's notes, which are replicated.
     fn export_progress(&mut self, turn: &Turn<'_>) -> Result<(), BoxError> {
-        // Count the notes first, because the export may miss a note that is saved while it runs.
+        // `confirm_exported_notes` later reports this many saves of the outputs' notes as replicated. Count
+        // them before the export, because the export may miss a note that is saved while it runs.
         let note_count = turn.mirror.saved_notes();
         self.open.progress.export(turn.log, turn.outputs.stream())?;
         export_groups(turn.log, turn.outputs)?;
@@ -413,9 +438,12 @@ impl Keeper {
         self.record_copy(turn)
     }
 
-    /// Records when the progress was copied, and whether a standby lacks an output that a stage still needs.
+    /// Records when the progress was exported or imported. On a standby, this also records whether its
+    /// outputs begin after one that a stage still needs. Such a standby couldn't run that stage, so it
+    /// shouldn't lead.
     fn record_copy(&mut self, turn: &Turn<'_>) -> Result<(), BoxError> {
         let oldest_output = turn.outputs.stream().first_sequence()?;
+        // The first output that one of the leader's stages or consumer groups has yet to handle.
         let first_needed = self.open.progress.needed();
         let is_standby = !turn.leads;
         self.open.missing = first_needed.filter(|needed| is_standby && *needed < oldest_output);
@@ -423,9 +451,11 @@ impl Keeper {
         Ok(())
     }
 
-    /// Tells the outputs once their exported notes are replicated. Their retention waits for that.
+    /// Tells the outputs' stream that its exported notes have reached the other replicas, if they have. Its
+    /// retention saves in a note which outputs it will remove, and removes them only after this confirmation.
     fn confirm_exported_notes(&self, turn: &Turn<'_>) {
-        // The export has copied them into the log's notes.
+        // The outputs' notes are replicated as part of the log's notes, where `export_progress` has put them.
+        // With a limit of zero, this only checks, and doesn't wait.
         let are_log_notes_replicated = turn.log.wait_for_notes(Duration::ZERO);
         if are_log_notes_replicated {
             turn.mirror.confirm_notes(self.open.exported_notes);
@@ -450,6 +480,8 @@ impl Keeper {
     fn fill(&mut self, turn: &Turn<'_>) -> Result<Filled, BoxError> {
         let outputs = turn.outputs.stream();
         if self.open.backfill.is_none() && is_empty(outputs)? {
+            // This is `None` if there is nothing to copy, because the service computes all its outputs by
+            // replaying the log.
             self.open.backfill = Backfill::new(turn.log)?;
         }
         let Some(backfill) = &mut self.open.backfill else { return Ok(Filled::Done) };
@@ -463,6 +495,7 @@ impl Keeper {
             return Ok(Some("it was computed from a log that has been replaced"));
         }
         let (phase, failure) = self.host.backend.phase();
+        // Outputs are missing, and retention has removed the inputs from which they could be computed again.
         if failure == Some(FailureKind::OutputsBehind) {
             return Ok(Some("it ends before the oldest snapshot"));
         }
@@ -472,6 +505,8 @@ impl Keeper {
             return Ok(None);
         }
         self.forget_divergence_if_accepted(turn, phase)?;
+        // The service no longer fails, but the file `DIVERGED` says that it wrote outputs in a run that
+        // diverged.
         if self.open.has_wrong_outputs {
             return Ok(Some("it was written by a replica that diverged"));
         }
@@ -481,13 +516,16 @@ impl Keeper {
 
     /// Whether the outputs were computed from this replica of the log.
     fn outputs_come_from_log(&self, turn: &Turn<'_>) -> Result<bool, BoxError> {
-        // The lock keeps the log from losing its id before `has_origin` has recorded that id.
+        // `has_origin` compares the log with the outputs' file `origin`. If that file is missing, it writes
+        // the log's id there. The lock keeps the log from becoming local, and so losing its id, before that
+        // write.
         let _origins = lock(&turn.cluster.origins);
         let id = turn.cluster.log_id(&self.host.name).ok_or("the id of the replicated log can't be read")?;
         has_origin(turn.log, id, turn.outputs.stream())
     }
 
-    /// Writes the file `DIVERGED` if the diverged service has added outputs, because they may be wrong.
+    /// Writes the file `DIVERGED` if the diverged service has added outputs since it started, because they
+    /// may be wrong. Unlike the failure, the file outlasts a restart.
     fn record_divergence(&mut self, turn: &Turn<'_>) -> Result<(), BoxError> {
         let outputs = turn.outputs.stream();
         let is_recorded = self.open.has_wrong_outputs;

@@ -1,4 +1,10 @@
 //! Keeps the known state of an input's files in sync with the file system.
+//!
+//! An *entry* is a file that a scan has found. A *known* file is the input's record of a file that it has
+//! seen before, with a lasting number and a *fingerprint* of its content. A known file without an entry is
+//! *missing*, and is *gone* once the input stops waiting for it. A *held* file has lost its name, but is
+//! still open. An `Archive` is a directory into which files are rotated, together with the way in which they
+//! are named there.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -37,7 +43,8 @@ struct Seen {
 /// A known file that isn't where it was.
 struct Lost<'a> {
     known: &'a Known,
-    /// The directory in which it was found first. The search starts with the most likely candidates.
+    /// The first directory in which the search has found its content, if any. The search starts with the most
+    /// likely directories.
     directory: Option<PathBuf>,
 }
 
@@ -55,6 +62,8 @@ impl Lost<'_> {
         if !entry.id.is_same(&self.known.id) && !may_be_copy {
             return false;
         }
+        // The entry must start with all the bytes that are known of this file. A read error counts as no
+        // match.
         self.known.is_continued_by(entry).unwrap_or(false)
     }
 
@@ -64,6 +73,8 @@ impl Lost<'_> {
         let last_write = self.known.version.modified;
         // Rotation makes its copy after the file's last write.
         let is_new_enough = created >= last_write && created > input_start;
+        // `naming` is `Some` if the entry's name is a rotated form of the name under which this file was
+        // first found (`origin`), as `app.log.1` is of `app.log`.
         let is_own_name = |name: &str| name == without_suffix(&self.known.origin);
         let has_rotated_name = || naming(&entry.name, &is_own_name).is_some();
         is_new_enough && has_rotated_name()
@@ -105,11 +116,14 @@ impl Scanner {
         rules: &Rules<'_>,
     ) -> Result<Option<Scan>, String> {
         let Some(scan) = self.scan_once(before.clone(), held, rules)? else { return Ok(None) };
+        // Each of the next two steps may repeat the scan. A repeated scan starts from `before` again, plus
+        // the archives that the first step adds to `known`.
         let mut known = before.clone();
         let Some(scan) = self.include_new_archives(scan, &mut known, held, rules)? else { return Ok(None) };
         let Some(mut scan) = self.include_moved_files(scan, &known, held, rules)? else { return Ok(None) };
-        // The search for archives has noted in `known` which directories are archives, and which belong to
-        // other programs. That must be stored too.
+        // The search for archives has noted in `known` which directories are archives, and which are
+        // `foreign`, that is, belong to other programs. `has_changed` makes the caller store both.
+        // `scan.known` has any new archives already, because they made the scan repeat.
         scan.matches.has_changed |= known.foreign != before.foreign || known.archives != before.archives;
         scan.known.foreign = known.foreign;
         Ok(Some(scan))
@@ -132,15 +146,17 @@ impl Scanner {
         }
         let notes = announce(new_archives, rules.selector);
         let Some(again) = self.scan_once(known.clone(), held, rules)? else {
-            // The new archives are lost with this scan, so the next scan must search at once.
+            // This scan is discarded, and the new archives with it. Make the next scan search for them at
+            // once, without waiting for `SEARCH_INTERVAL`.
             self.searched = None;
             return Ok(None);
         };
         Ok(Some(Scan { notes, ..again }))
     }
 
-    /// Repeats the scan if files were renamed to something that isn't a rotated name, so that they are read
-    /// to the end one last time. Returns the latest scan, or `None` as `scan_once` does.
+    /// Looks for missing files that were renamed to a name that the input doesn't recognize. If there are
+    /// any, this opens them and repeats the scan with them as held files, so that they are still read to
+    /// their end. Returns the latest scan, or `None` as `scan_once` does.
     fn include_moved_files(
         &mut self,
         scan: Scan,
@@ -170,11 +186,14 @@ impl Scanner {
         let listed = paths_and_ids(&entries);
         let is_listed = |entry: &Entry| listed.iter().any(|(_, id)| *id == entry.id);
         entries.extend(held.iter().filter(|entry| !is_listed(entry)).cloned());
+        // This gives the entries their caches, and removes the files that are still being compressed.
         self.compare_with_last_scan(&mut entries);
 
         // This fails only if a file was renamed or removed after it was listed.
         let Ok(matches) = match_files(&mut known, &mut entries, rules) else { return Ok(None) };
         let mut scan = Scan { known, entries, unreadable, matches, notes: Vec::new() };
+        // The caller stores a changed state. So first make sure that the files haven't changed during the
+        // matching, which could have led to wrong matches.
         if scan.matches.has_changed && self.is_outdated(&mut scan, &listed, rules.selector)? {
             self.retries += 1;
             return Ok(None);
@@ -184,7 +203,8 @@ impl Scanner {
         Ok(Some(scan))
     }
 
-    /// Lists the files again, and returns whether `scan` must be discarded. `listed` is its own listing.
+    /// Lists the files again, and returns whether `scan` must be discarded: a file was truncated meanwhile,
+    /// or the listing differs from `listed`, which the scan is based on.
     fn is_outdated(
         &self,
         scan: &mut Scan,
@@ -195,7 +215,8 @@ impl Scanner {
         if was_truncated(&mut scan.known, &scan.entries, &scan.matches, &relisted) {
             return Ok(true);
         }
-        // In a busy directory, files come and go during every scan, so that counts only a few times in a row.
+        // In a busy directory, files come and go during every scan. So after `MAX_RETRIES` discarded scans in
+        // a row, a changed listing is tolerated.
         Ok(self.retries < MAX_RETRIES && paths_and_ids(&relisted) != listed)
     }
 
@@ -212,17 +233,19 @@ impl Scanner {
         }
     }
 
-    /// Whether a damaged compressed file has only just appeared or changed. It may still be being written, so
-    /// its damage isn't reported yet.
+    /// Whether this is a compressed file that looks damaged, but has only just appeared or changed. Its
+    /// writer may not have finished, so the damage isn't reported yet.
     fn may_be_unfinished_archive(&self, entry: &Entry) -> bool {
         let is_new = self.seen.get(&entry.id).is_some_and(|seen| seen.since.elapsed() < SETTLE_TIME);
         is_new && entry.cache.is_damaged()
     }
 
-    /// Prepares `entries` with what the last scan has seen, and remembers them for the next scan.
+    /// Gives the entries their caches, removes the files that are still being compressed, and remembers the
+    /// versions of all files for the next scan.
     fn compare_with_last_scan(&mut self, entries: &mut Vec<Entry>) {
         let seen_now = self.attach_caches(entries);
-        // Leave these out, so that they aren't decompressed again until they stop growing.
+        // Leave out the files that are still being compressed, so that they aren't decompressed again until
+        // they stop growing. This compares with the last scan, so `self.seen` is replaced only afterwards.
         entries.retain(|entry| !self.is_being_compressed(entry));
         self.seen = seen_now;
     }
@@ -259,13 +282,18 @@ impl Scanner {
 
         let input_start = known.since;
         let origins = known.files.iter().map(|file| file.origin.as_str()).collect();
+        // These are the rotated files that the scan's listing has missed. The search also adds the
+        // directories of other programs to `known.foreign`, and skips them.
         let candidates = selector.search(&known.archives, &origins, &mut known.foreign);
         for RotatedFile { entry, mut archive, is_obvious } in candidates {
-            // A directory counts if it has a recent file that obviously belongs to the input, or a lost file.
+            // A directory becomes an archive if it has the content of a lost file. It also does if it has a
+            // file that was written since the input's start, and whose name and place prove that it belongs
+            // to the input (`is_obvious`).
             let is_recent = entry.version.modified > input_start;
             let found_count = mark_found(&mut lost_files, &entry, &archive.directory, input_start);
             if (is_obvious && is_recent) || found_count > 0 {
-                // Unknown files from before the input's start count as too old.
+                // The input skips an archive's unknown files that are older than `since`. That is this file's
+                // time, but never earlier than the input's start.
                 archive.since = archive.since.max(input_start);
                 add_archive(&mut known.archives, archive);
             }
@@ -285,7 +313,8 @@ fn add_archive(archives: &mut Vec<Archive>, archive: Archive) {
     }
 }
 
-/// Returns a message for the operator about each of these new archives that isn't near the input's path.
+/// Returns a message for the operator about each of these new archives, unless it is the input's own
+/// directory or a direct subdirectory of it.
 fn announce(archives: &[Archive], selector: &Selector) -> Vec<String> {
     let note = |it: &PathBuf| {
         format!("rotated files were found in {}, so the input reads them from there", it.display())
@@ -298,8 +327,9 @@ fn was_truncated(known: &mut AllKnown, entries: &[Entry], matches: &Matches, rel
     let versions_now: HashMap<_, _> = relisted.iter().map(|entry| (entry.id, entry.version)).collect();
     let was_written = |entry: &Entry| versions_now.get(&entry.id).is_some_and(|now| *now != entry.version);
 
-    // Both lists have pairs of an index into `entries` and a fingerprint. The first has the fingerprints of
-    // the matched files, and the second those on which the matching has relied.
+    // Both lists have pairs of an index into `entries` and a fingerprint that the entry must still start
+    // with. The first has each matched file's current fingerprint. The second has the earlier fingerprints by
+    // which the files were recognized.
     let of_matched_files = matches.numbers.iter().enumerate().filter_map(|(index, &number)| {
         let file = known.get(number?)?;
         Some((index, file.fingerprint?))
@@ -327,15 +357,15 @@ fn is_present(known: &AllKnown, number: u64) -> bool {
 }
 
 impl Scan {
-    /// Returns those of `files` that this scan hasn't found for certain, except for the gone and the skipped
-    /// ones.
+    /// Returns those of `files` that this scan hasn't found for certain, so that they are searched for in
+    /// other directories. Files that are gone or are never read (`is_left_out`) are omitted.
     fn lost_files<'a>(&self, files: &'a [Known]) -> Vec<Lost<'a>> {
         let listed = self.listed_by_number();
         let mut lost_files = Vec::new();
         for known in files.iter().filter(|it| !it.is_gone && !it.is_left_out) {
             let is_lost = match listed.get(&known.number) {
-                // With the same name but another inode, it may be a new file that merely begins with the same
-                // bytes.
+                // A match with the same name but another inode isn't certain. It may be a new file that
+                // merely begins with the same bytes, while the known file was rotated away.
                 Some(entry) => entry.name == known.name && !entry.id.is_same(&known.id),
                 None => true,
             };
@@ -374,8 +404,8 @@ impl Scan {
         moved
     }
 
-    /// Returns the files that are missing in this scan and were present in `before`, except for the skipped
-    /// and the invalid ones.
+    /// Returns the files that are missing in this scan and were present in `before`. It omits those that are
+    /// never read (`is_left_out`), and those whose reading has stopped at an error (`is_invalid`).
     fn newly_missing(&self, before: &AllKnown) -> Vec<&Known> {
         let wanted = self.known.files.iter().filter(|file| !file.is_left_out && !file.is_invalid);
         wanted.filter(|file| file.missing_since.is_some() && is_present(before, file.number)).collect()

@@ -3,6 +3,10 @@
 //!
 //! Writes aren't synced, because they only have to survive the process. `docs/reference/formats.md` describes
 //! the layout.
+//!
+//! The file consists of records of one size: a header, the record for a fatal signal, and then the markers. A
+//! *marker* names the event or activity that a stage is busy with, and is cleared afterwards. So it shows
+//! what the stage was doing even if the process was killed.
 
 use std::fs::{self, File};
 use std::io;
@@ -32,7 +36,7 @@ pub(super) struct StageId {
     pub(super) stage: u64,
 }
 
-/// Returns the hash of a name. It is never zero, which marks an empty record.
+/// Returns the hash of a name. Zero marks an empty record, so the lowest bit is always set.
 pub(super) fn hash(name: &str) -> u64 {
     u64::from_le_bytes(*Sha256::digest(name).first_chunk().expect("it has 32 bytes")) | 1
 }
@@ -45,6 +49,7 @@ pub(super) struct Place {
     pub(super) sequence: Sequence,
 }
 
+/// Writes the three words one after another, each in little-endian order.
 fn encode(words: [u64; 3]) -> [u8; RECORD_BYTES] {
     std::array::from_fn(|at| words[at / 8].to_le_bytes()[at % 8])
 }
@@ -83,6 +88,7 @@ pub(super) struct Crash {
 pub(super) fn read(directory: &Path) -> Option<Crash> {
     let bytes = fs::read(directory.join(NAME)).ok()?;
     let [header, fatal, markers @ ..] = bytes.as_chunks().0 else { return Some(Crash::default()) };
+    // `VERSION` is a constant, so this pattern matches only a header with that version.
     let [VERSION, started, earlier_crashes] = decode(header) else { return Some(Crash::default()) };
     let marked = markers.iter().filter_map(Place::decode).collect();
     Some(Crash { started, earlier_crashes, fatal: Place::decode(fatal), marked })
@@ -96,12 +102,13 @@ pub(super) fn create(directory: &Path, started: u64, earlier_crashes: u64) -> io
     let mut bytes = vec![0; INITIAL_BYTES];
     bytes[..RECORD_BYTES].copy_from_slice(&encode([VERSION, started, earlier_crashes]));
     file.write_all_at(&bytes, 0)?;
+    // An existing file may have grown beyond this size. Cut off the old markers there.
     file.set_len(INITIAL_BYTES as u64)?;
     Ok(file)
 }
 
-/// Sets or clears a marker. If the write fails, the server just has less information about a crash when it
-/// restarts.
+/// Writes `place` as the marker with the index `slot`, or clears that marker if `place` is `None`. If the
+/// write fails, the server just has less information about a crash when it restarts.
 pub(super) fn mark(file: &File, slot: usize, place: Option<Place>) {
     // The markers follow the record for a fatal signal.
     let offset = FATAL_OFFSET + (1 + slot) * RECORD_BYTES;
