@@ -49,6 +49,7 @@ impl fmt::Debug for LatencyHistogram {
 }
 
 impl LatencyHistogram {
+    /// Records that `events` events have each had this latency.
     pub(crate) fn record(&mut self, latency: Duration, events: u64) {
         let latency = latency.min(MAX_LATENCY);
         Arc::make_mut(&mut self.nanos)
@@ -81,6 +82,8 @@ impl LatencyHistogram {
     #[must_use]
     pub fn since(&self, earlier: &Self) -> Self {
         let mut nanos = Histogram::clone(&self.nanos);
+        // A subtraction fails if `earlier` has more than `self`, which means that the measurements have
+        // restarted.
         match (nanos.subtract(&*earlier.nanos), self.sum.checked_sub(earlier.sum)) {
             (Ok(()), Some(sum)) => Self { nanos: Arc::new(nanos), sum },
             _ => self.clone(),

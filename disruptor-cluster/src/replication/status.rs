@@ -72,7 +72,8 @@ impl Status {
         Some(format!("this server is a standby of `{leader}`, in epoch {}", self.epoch))
     }
 
-    /// Returns the result of a promotion whose timeout was `limit`.
+    /// Turns this status, taken after a request to make this node the leader, into that request's result.
+    /// `limit` is the request's timeout, and only appears in the error.
     ///
     /// # Errors
     /// Returns [`Error::Promotion`] if this node doesn't lead.
@@ -149,8 +150,8 @@ impl StatusPublisher {
         self.status.subscribe()
     }
 
-    /// Shows this damage in the details, or clears it. A file that a crash may merely have torn doesn't count
-    /// as damage.
+    /// Shows this damage in the details, or clears it. Damage that `may_be_torn` isn't shown: the file is one
+    /// of two copies, a crash may have interrupted its write, and the stream uses the other copy.
     pub(crate) fn publish_damage(&self, damage: Option<&Damage>) {
         let message = damage.filter(|damage| !damage.may_be_torn).map(|damage| &damage.message);
         if self.details.borrow().damage.as_ref() != message {
@@ -173,6 +174,7 @@ impl StatusPublisher {
         let leader_change =
             if is_available { self.remember_leader(&status) } else { LeaderChange::Unchanged };
         if leader_change != LeaderChange::Unchanged {
+            // This adds a line only on a standby. A new leader has got its line from the change of its role.
             lines.extend(status.describe_standby());
         }
         self.details.send_modify(|details| {
@@ -187,7 +189,8 @@ impl StatusPublisher {
         lines
     }
 
-    /// Remembers the leader that the status names, and returns how it compares with the last one.
+    /// Remembers the leader that the status names, and returns how it compares with the last one. If the
+    /// status names no leader, the last one stays remembered.
     fn remember_leader(&mut self, status: &Status) -> LeaderChange {
         if status.leader == self.last_leader {
             return LeaderChange::Unchanged;

@@ -47,7 +47,8 @@ impl SharedCores<'_> {
 }
 
 impl Places {
-    /// Returns the affinity and priority of each thread, in the order of the agents and their workers.
+    /// Returns the core and the priority of each thread, in the order of the agents and their workers.
+    /// `workers` has the names of each agent's workers, and each worker is one thread.
     pub(super) fn of<M: MessageType>(
         &self,
         agents: &[AgentOptions<M>],
@@ -61,14 +62,15 @@ impl Places {
             self.place_workers(agent, workers[name].len(), &mut shared, &mut places)
                 .map_err(|problem| Error::Agent { agent: name.clone(), problem })?;
         }
+        // This picks cores only for the threads that have none yet.
         if self.cores == Cores::Auto {
             ThreadPlace::choose_cores(&mut places);
         }
         Ok(places)
     }
 
-    /// Appends a place for each of an agent's `count` workers. They get the agent's own cores, or the next
-    /// `shared` ones if it has none.
+    /// Appends a place, which is a core and a priority, for each of an agent's `count` workers. They get the
+    /// agent's own cores, or the next `shared` ones if it has none. With neither, they get no core.
     fn place_workers<M: MessageType>(
         &self,
         agent: &AgentOptions<M>,

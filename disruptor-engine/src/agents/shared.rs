@@ -1,4 +1,7 @@
 //! The state that an agent's thread shares with the engine, besides its progress.
+//!
+//! An *in-memory* agent is a stage of a ring, and a *durable* agent consumes a stream. A message is
+//! identified by its sequence.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
@@ -27,6 +30,7 @@ impl Lags {
     pub(super) fn statuses(&self, agents: &[Arc<Shared>]) -> Vec<Status> {
         let status = |agent: &Arc<Shared>| match self {
             Self::Memory(monitor) => {
+                // The ring's monitor has a stage with the agent's name. Its backlog is the agent's lag.
                 let backlog = monitor.stage(&agent.name).map_or(0, |stage| stage.backlog as Sequence);
                 // The `max` keeps `position` from being negative.
                 let end = monitor.published().max(backlog);
@@ -101,16 +105,19 @@ impl Shared {
         self.stops.load(Ordering::Relaxed)
     }
 
-    /// Tells the agent to stop. This doesn't wake an in-memory agent that is waiting for a message.
+    /// Tells the agent to stop. An in-memory agent that waits for a message waits in the ring, so the caller
+    /// must also halt the ring.
     pub(super) fn stop(&self) {
         self.stops.store(true, Ordering::Relaxed);
         if let Some(stopper) = &self.stopper {
             stopper.stop();
         }
+        // Wake the agent if it waits in `Progress::wait`, as a paused one does.
         self.progress.wake();
     }
 
-    /// Returns the percentiles of the latencies that were measured since the baseline was last renewed.
+    /// Returns the percentiles of the latencies that `all`, the agent's cumulative histogram, has gained
+    /// since the baseline was copied. If that copy is older than `BASELINE_INTERVAL`, `all` then replaces it.
     pub(super) fn recent_latency(&self, all: &LatencyHistogram) -> Option<Latency> {
         let mut baseline = lock(&self.baseline);
         let latency = all.since(&baseline.latencies).summary();
@@ -120,6 +127,7 @@ impl Shared {
         latency
     }
 
+    /// Records, for the status, how many of the agent's outputs are waiting to be published.
     pub(super) fn set_outbox(&self, messages: usize) {
         self.outbox.store(messages, Ordering::Relaxed);
     }
@@ -128,11 +136,13 @@ impl Shared {
         self.outbox.load(Ordering::Relaxed)
     }
 
+    /// Counts an output that was dropped because the agent's outbox was full.
     pub(super) fn drop_message(&self) {
         self.dropped.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Records a dead letter of an in-memory agent, so that downstream agents don't get the message.
+    /// Records a dead letter of an in-memory agent. Downstream agents ask `gave_up_on`, and skip the message.
+    /// `ring` is the number of slots in the ring.
     pub(super) fn give_up(&self, message: Sequence, ring: usize) {
         let mut last_dead = lock(&self.last_dead);
         // Downstream agents are at most `ring` messages behind, so forget all older dead letters.
@@ -152,7 +162,7 @@ impl Shared {
     }
 
     /// Blocks a paused in-memory agent until [`resume`](Self::resume) ends the pause, or until the agent is
-    /// told to stop.
+    /// told to stop. `pause` is the sequence of the control message that has paused the agent.
     pub(super) fn wait_for_resume(&self, pause: Sequence) {
         self.progress.set_state(AgentState::Paused);
         self.progress.wait(Duration::MAX, |_| self.resumed.load(Ordering::Relaxed) > pause || self.stops());
@@ -172,9 +182,10 @@ impl Shared {
         self.progress.wait(limit, |state| state == AgentState::Stopped)
     }
 
-    /// Adds the agent-specific fields to a status.
+    /// Completes a status from `progress` with the fields that only `Shared` knows.
     fn complete(&self, status: Status) -> Status {
-        // `status` has the time of the whole batch. Narrow it down to the time of the current message.
+        // `status.busy_for` is the time spent on the whole batch so far. Narrow it down to the current
+        // message. Its time is only an estimate, and can't exceed the batch's.
         let busy_for = status.busy_for.map(|batch_time| self.time_of_message(status.message).min(batch_time));
         Status {
             busy_for,
@@ -195,7 +206,8 @@ impl Shared {
         }
         let this_look = Look { message: message.unwrap_or(-1), since: Instant::now() };
         let earlier_look = std::mem::replace(&mut *last_look, this_look);
-        // The agent hadn't begun this message at the earlier look, so this is an upper bound.
+        // This check is the first to see the message. The agent began it after `earlier_look`, so the time
+        // since then is an upper bound.
         earlier_look.since.elapsed()
     }
 }

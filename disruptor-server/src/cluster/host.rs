@@ -1,4 +1,7 @@
 //! The server's side of a replicated pipeline.
+//!
+//! The replication code calls these methods, through the trait `Host`, as this server's replica opens, takes
+//! the lead and closes.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -32,16 +35,21 @@ pub(super) struct Program {
 }
 
 impl Host for Program {
+    /// Serves the replica's newly opened stream as a pipeline, without starting its stages. If that fails,
+    /// `problem` reports why, and the replication code offers the stream again later.
     fn follow(&mut self, stream: Stream) {
         self.problem = self.pipelines.host(&self.definition, self.id, stream).err().map(|it| describe(&it));
     }
 
+    /// Records that the replica has fetched its notes and saved states. A service can use the log only after
+    /// a further step, in which the cluster checks that the outputs match it.
     fn restored(&mut self) {
         if let Some(service) = &self.service {
             service.advance_log(LogState::Restoring, LogState::Restored);
         }
     }
 
+    /// Starts the pipeline's inputs and stages, and lets its service accept calls.
     fn lead(&mut self) {
         self.leads = true;
         if let Some(hosted) = self.pipelines.get(&self.definition.name) {
@@ -49,16 +57,19 @@ impl Host for Program {
         }
     }
 
+    /// Stops serving the pipeline, so that the replication code can close its stream.
     fn release(&mut self) {
         self.leads = false;
-        // The stages of a service's outputs run only on the leader of its log, so stop them too.
+        // A service's outputs are a second pipeline, whose stages run only on the leader of the service's
+        // log. Tell them to stop, without waiting.
         if let Some(service) = &self.service
             && let Some(outputs) = self.pipelines.get(&outputs_name(&service.name))
         {
             outputs.pipeline.stop(Duration::ZERO);
         }
-        // Releasing tells clients that another server is taking over. If the pipeline has failed to open,
-        // they should keep seeing that reason instead.
+        // `Pipelines::release` stops the pipeline, and makes its requests fail with "another server is taking
+        // over". A pipeline that has failed to open has nothing to stop, and its clients should keep seeing
+        // why it failed.
         let has_failed_to_open = self.problem.is_some();
         if !has_failed_to_open {
             self.pipelines.release(&self.definition.name);
@@ -69,17 +80,21 @@ impl Host for Program {
         self.problem.clone()
     }
 
+    /// Returns whether this replica could serve as the leader. A `Barred` one doesn't stand for election.
     fn readiness(&self) -> Readiness {
         if let Some(problem) = self.disk.problem(Instant::now()) {
             return Readiness::Barred(problem);
         }
         match (&self.service, &self.definition.service) {
             (Some(service), _) => service.readiness(self.leads),
+            // The pipeline belongs to a service, but this server's program doesn't include that service.
             (None, Some(name)) => Readiness::Barred(format!("its program doesn't have the service `{name}`")),
             (None, None) => Readiness::Ready,
         }
     }
 
+    /// Whether this server has the data that belongs to the stream but isn't in it. A new replica becomes a
+    /// voter only then.
     fn is_complete(&self) -> bool {
         // Only a service keeps data beside its stream: its outputs.
         let Some(service) = &self.service else { return true };

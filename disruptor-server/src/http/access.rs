@@ -1,4 +1,7 @@
 //! What a route requires, who has sent a request, and what that caller may do.
+//!
+//! A token's *grant* has its holder's name, its role and its *scope*: the pipelines that it may use. A token
+//! is *scoped* if it is limited to some pipelines, and it *covers* those in its scope.
 
 use std::borrow::Cow;
 use std::convert::Infallible;
@@ -78,6 +81,8 @@ impl Rules {
     pub(super) fn new(lines: &[Line]) -> Self {
         let mut router = matchit::Router::new();
         for (index, &Line { path, .. }) in lines.iter().enumerate() {
+            // The table has a line for each method of a path, but the router takes a path only once. So the
+            // path's first line inserts the rules of all its methods.
             let is_inserted = lines[..index].iter().any(|line| line.path == path);
             if is_inserted {
                 continue;
@@ -99,6 +104,7 @@ impl Rules {
     ) -> Result<(Rule, Option<Cow<'a, str>>), &Methods> {
         let Ok(route) = self.0.at(path) else { return Err(&[][..]) };
         let accepted = route.value.as_slice();
+        // The table has no lines for HEAD, which is served by the route for GET.
         let method = if method == Method::HEAD { &Method::GET } else { method };
         let Some((_, rule)) = accepted.iter().find(|(known, _)| known == method) else {
             return Err(accepted);
@@ -136,7 +142,8 @@ impl Access {
         self.grant.as_ref().map_or(Role::Admin, |grant| grant.role)
     }
 
-    /// Returns the identity that a service gets.
+    /// Returns the verified identity that a service's handlers see as the caller. This isn't this file's
+    /// `Caller`, which is only an address.
     pub(super) fn caller(&self) -> Option<disruptor_service::Caller> {
         self.grant.as_ref().map(|grant| grant.caller())
     }
@@ -159,7 +166,8 @@ impl Access {
         if !grant.covers(service) {
             return false;
         }
-        // An ordinary pipeline can have such a name too, so check that the service owns this one.
+        // The name is `SERVICE-outputs`, but an ordinary pipeline can have such a name too. So check that the
+        // service owns this pipeline or, if the pipeline isn't open, that this program has the service.
         match app.pipelines.get(name) {
             Some(hosted) => hosted.pipeline.spec().service.as_deref() == Some(service),
             None => app.pipelines.kinds().services.get(service).is_some(),
@@ -199,7 +207,7 @@ impl Access {
         Err(forbidden(detail).help("use a token without `pipelines`"))
     }
 
-    /// Returns the parts of a definition that are outside the token's scope.
+    /// Returns a problem for each part of a definition that is outside the token's scope.
     pub(super) fn check_definition(&self, app: &App, definition: &Definition) -> Vec<Problem> {
         if !self.is_scoped() {
             return Vec::new();
@@ -207,6 +215,8 @@ impl Access {
         if let Err(failure) = self.require_pipeline(app, &definition.name) {
             return vec![failure.into_problem().at("/name")];
         }
+        // A stage or input that the existing pipeline already has is allowed, even if this token couldn't add
+        // it.
         let existing = app.pipelines.get(&definition.name);
         let existing = existing.as_ref().map(|hosted| hosted.pipeline.spec());
         stages::check_scope(definition, existing, &|name| self.allows(app, name))

@@ -67,7 +67,7 @@ const NODE_BYTES: usize = 1536;
 /// Whether a body for this path may be parsed into a syntax tree, which needs extra memory. The exceptions
 /// are requests to a group, and a dead letter's replacement data, which is an event.
 fn is_parsed_into_tree(path: &str) -> bool {
-    // The exceptions' paths begin with `/api/v1/disruptor/PIPELINE/`.
+    // In `/api/v1/disruptor/PIPELINE/groups/...`, segment 5 is `groups`, because segment 0 is empty.
     let segment_after_pipeline = path.split('/').nth(5);
     !matches!(segment_after_pipeline, Some("dead" | "groups"))
 }
@@ -75,9 +75,12 @@ fn is_parsed_into_tree(path: &str) -> bool {
 impl FromRequest<Shared> for Payload {
     type Rejection = ApiError;
 
+    /// Reads and decompresses the whole body within the memory budget. The memory stays reserved until the
+    /// returned bytes are dropped.
     async fn from_request(request: Request, app: &Shared) -> Result<Self, ApiError> {
         let caller = *request.extensions().get().expect("the connection has added the caller");
         let is_parsed = is_parsed_into_tree(request.uri().path());
+        // The memory budget has an account for each pipeline name. These bodies share that of the empty name.
         let no_pipeline = "";
         let mut memory =
             BodyMemory::new(app, no_pipeline, caller).decompressing(Encoded::of(request.headers())?);
@@ -85,7 +88,8 @@ impl FromRequest<Shared> for Payload {
         let body =
             body.ok_or_else(|| ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "the request exceeds 2 MiB"))?;
         if is_parsed {
-            // Reserve memory for the tree that parsing the body will build.
+            // Also reserve memory for the syntax tree that the handler will build, which can be far larger
+            // than the body. `reserve` takes the new total.
             let nodes = body.iter().filter(|byte| NODE_MARKS.contains(byte)).count();
             memory.reserve(memory.bytes() + nodes * NODE_BYTES).await?;
         }

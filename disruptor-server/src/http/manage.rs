@@ -41,11 +41,13 @@ fn details(hosted: &Hosted) -> Result<PipelineDetails, ApiError> {
 /// client would take an error to mean that nothing has changed.
 pub(super) fn details_after_change(hosted: &Hosted) -> PipelineDetails {
     let pipeline = &hosted.pipeline;
-    // Finding the first event fails if the process has no file descriptor left. An older value must do then.
+    // Finding the oldest retained event fails if the process has no file descriptor left. Then report the one
+    // that was the oldest when the pipeline was opened.
     let first = pipeline.stream().first_sequence().unwrap_or(pipeline.first_at_opening);
     details_from(hosted, first)
 }
 
+/// Describes a pipeline. `first` is the sequence of its oldest retained event.
 fn details_from(hosted: &Hosted, first: Sequence) -> PipelineDetails {
     build!(PipelineDetails {
         definition: shown_definition(hosted),
@@ -65,12 +67,16 @@ fn shown_definition(hosted: &Hosted) -> serde_json::Value {
 /// Returns a hash that changes when the definition changes, or when the pipeline is recreated. The hash doesn't
 /// cover the values of secrets, because a reader could use it to test guesses.
 pub(super) fn revision(hosted: &Hosted) -> String {
+    // The instance is a random id that a pipeline gets when it is created. Secrets serialize as `***`.
     let instance = hosted.instance.map(|instance| instance.to_string()).unwrap_or_default();
     crate::auth::digest(format!("{instance}{}", shown_definition(hosted)).as_bytes())[..16].to_owned()
 }
 
-/// Parses and validates a definition, so that every error has a line number. Masked secrets take their values
-/// from `original`.
+/// Parses a definition, checks that the token's scope allows it, adds the server's defaults, and validates
+/// it. `place_all` gives each problem its line in `body`.
+///
+/// `original` is the definition that this one replaces. A secret that is written as `***` takes its value
+/// from there.
 pub(super) fn read_definition(
     app: &App,
     access: &Access,
@@ -93,8 +99,10 @@ pub(super) fn read_definition(
     Ok(definition)
 }
 
-/// Adds the server's defaults. For a pipeline that exists, a default applies only if the pipeline already has
-/// that value, so that repeating its definition changes nothing.
+/// Fills in the server's defaults for the settings that a definition omits.
+///
+/// If the pipeline exists, a default applies only if the pipeline already has that value. Otherwise, sending
+/// the same definition again would change a pipeline that was created before the default was set.
 fn with_defaults(app: &App, definition: Definition) -> Definition {
     let mut defaults = app.settings().defaults.clone();
     if defaults == Defaults::default() {
@@ -147,6 +155,7 @@ pub(super) async fn create(
     Payload(body): Payload,
 ) -> Result<Response, ApiError> {
     let definition = read_definition(&app, &access, &body, None).map_err(ApiError::definition)?;
+    // Limit the concurrent creations, so that a burst of them doesn't occupy all blocking threads.
     let _permit = app.pipelines.creations.acquire().await.expect("the semaphore is never closed");
     let pipelines = Arc::clone(&app.pipelines);
     let created = blocking(move || pipelines.create(definition)).await??;
@@ -179,10 +188,12 @@ pub(super) async fn create(
     ),
 )]
 pub(super) async fn list(State(app): State<Shared>, access: Access) -> Response {
+    // After a start, wait until the server has tried to open every pipeline, so that the list is complete.
     app.pipelines.opened().await;
     let outages = app.outages();
     let mut by_name = BTreeMap::new();
-    // A closed replica is still a pipeline, so it is listed too, with its outage.
+    // A replica is listed even while it is closed, as during a handover. So give every replica a placeholder
+    // status, which the next loop overwrites for those that are open.
     let replicas = app.cluster.as_ref().map(|cluster| cluster.replica_names()).unwrap_or_default();
     for name in replicas.into_iter().filter(|name| access.allows(&app, name)) {
         by_name.insert(name.clone(), closed_status(name));
@@ -213,6 +224,7 @@ pub(super) async fn get(
     Path(pipeline): Path<String>,
 ) -> Result<Response, ApiError> {
     let hosted = find(&app, &pipeline)?;
+    // A service's outputs are synced with a delay. Sync them now, so that the response counts them.
     hosted.flush().await;
     let mut details = details(&hosted)?;
     details.status = app.outages().apply(details.status);
@@ -236,6 +248,7 @@ pub(super) async fn delete(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
 ) -> Result<StatusCode, ApiError> {
+    // This refuses to delete the log or the outputs of a service that this program runs.
     check_deletion(&app, &pipeline)?;
     let shared = Arc::clone(&app);
     let name = pipeline.clone();
@@ -245,7 +258,8 @@ pub(super) async fn delete(
     }
     // There was nothing to delete, so find out which error to return.
     if let Some(cluster) = app.cluster.clone() {
-        // This server may have missed a creation, and a 404 would then wrongly say that the name is free.
+        // This server may have missed the pipeline's creation on another server, and a 404 would then be
+        // wrong. So first apply what the cluster's list of pipelines says about this name.
         let name = pipeline.clone();
         blocking(move || cluster.catch_up(&name, "delete the pipeline")).await??;
     }
@@ -270,6 +284,8 @@ pub(super) async fn start(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
 ) -> Result<Response, ApiError> {
+    // `find_led` fails on a standby. `check_switch` fails for a service's log, whose stages only the service
+    // controls.
     let hosted = find_led(&app, &pipeline)?;
     check_switch(&hosted)?;
     let status = blocking(move || {
@@ -277,6 +293,7 @@ pub(super) async fn start(
             .pipeline
             .start_and_save()
             .map_err(|error| ApiError::later(format!("cannot store the stages' started state: {error}")))?;
+        // The start is saved in a note. Wait until that is replicated, so that it survives a failover.
         wait_for_notes(&hosted)?;
         Ok::<_, ApiError>(hosted.pipeline.report())
     });
@@ -302,6 +319,8 @@ pub(super) async fn stop(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
 ) -> Result<Response, ApiError> {
+    // `find_led` fails on a standby. `check_switch` fails for a service's log, whose stages only the service
+    // controls.
     let hosted = find_led(&app, &pipeline)?;
     check_switch(&hosted)?;
     let stopped = blocking(move || {
@@ -310,6 +329,7 @@ pub(super) async fn stop(
                 "the stages are stopped, but a restart or a failover would start them again: {error}"
             ))
         })?;
+        // The stop is saved in a note. Wait until that is replicated, so that it survives a failover.
         wait_for_notes(&hosted)?;
         Ok::<_, ApiError>((busy_stages, hosted.pipeline.report()))
     });

@@ -110,8 +110,9 @@ impl LastCheck {
     /// Returns a replica's standing (its grace period, if it has one) as the last check left it.
     fn standing_of(&self, name: &str, now: Instant) -> Standing {
         let Some(standings) = &self.0 else { return Standing::Starting };
-        // A new replica inherits the standing of the entry `CLUSTER`, so that opening it doesn't hide an
-        // outage of the cluster. Without that entry, it gets a full grace period.
+        // A replica that the last check didn't know inherits the standing of the placeholder `CLUSTER`, which
+        // stood for it then. Otherwise, opening a replica during an outage of the cluster would hide that
+        // outage for a grace period. If there was no placeholder, the replica gets a full grace period.
         match standings.get(name).or(standings.get(CLUSTER)) {
             Some(standing) => *standing,
             None => Standing::Running(Grace { left: GRACE_TIME, has_problem: false, checked_at: now }),
@@ -131,6 +132,7 @@ impl Detector {
     /// frequently.
     pub(crate) fn look(&self, pipelines: &Pipelines, cluster: Option<&Cluster>) -> Outages {
         let replicated = cluster.map(replica_problems).unwrap_or_default();
+        // The pipelines that aren't open, each with its reasons in one line.
         let unopened = pipelines.failures().into_iter().map(|(name, problems)| {
             (name, problems.iter().map(|problem| problem.text.as_str()).collect::<Vec<_>>().join("; "))
         });
@@ -158,10 +160,12 @@ impl Detector {
         let mut last_check = lock(&self.last_check);
         let mut outages = BTreeMap::new();
         for (name, reason) in unopened {
+            // `replicated` has only the running replicas, so also ask whether the last check knew this one.
             let is_replica = replicated.contains_key(&name) || last_check.has_replica(&name);
             if is_replica {
                 // An unopened replica gets the grace period too, because a replica is briefly closed whenever
                 // its leader or its definition changes.
+                // If the replica already reports a problem, keep that one.
                 let problem = replicated.entry(name).or_default();
                 problem.get_or_insert(reason);
             } else {
@@ -187,6 +191,7 @@ impl Detector {
 /// Adds the open pipelines whose journal or service takes no events. A journal's outage replaces any other
 /// outage of its pipeline, and a service's outage doesn't.
 fn add_open_pipelines(outages: &mut Outages, pipelines: &Pipelines, cluster: Option<&Cluster>) {
+    // A cluster watches the server's disk. A problem with it affects every pipeline, replicated or not.
     let disk_problem = cluster.and_then(Cluster::disk_problem);
     for hosted in pipelines.list() {
         let journal_problem = disk_problem.clone().or_else(|| hosted.pipeline.stream().unavailable());
@@ -205,14 +210,16 @@ fn add_open_pipelines(outages: &mut Outages, pipelines: &Pipelines, cluster: Opt
 /// opening its replicas, or if it has none, the entry `CLUSTER` says the same about the cluster as a whole.
 fn replica_problems(cluster: &Cluster) -> BTreeMap<String, Option<String>> {
     let mut replicated = BTreeMap::new();
-    // Check this before reading the statuses. Once the server has reconciled, which means that it has tried
-    // to open all its replicas, the statuses include every replica.
+    // `has_reconciled` says that the server has tried to open all its replicas. Check it before reading the
+    // statuses. In the other order, the statuses could lack a replica that was opened in between, and no
+    // placeholder would stand for it.
     if !cluster.has_reconciled() {
         replicated.insert(CLUSTER.to_owned(), Some("the server is opening its replicas".to_owned()));
     }
     for (name, status) in cluster.statuses() {
         let reason = why_unavailable(status);
-        // A leader that accepts events despite a problem has no outage.
+        // `is_available` decides, and the status only supplies the reason. A leader may report a problem and
+        // still accept events.
         let is_available = cluster.is_available(&name);
         replicated.insert(name, (!is_available).then_some(reason));
     }

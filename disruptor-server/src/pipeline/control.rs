@@ -1,4 +1,7 @@
 //! Starts and stops a pipeline's stages and inputs, and remembers whether an operator has stopped the stages.
+//!
+//! The lock `switch` is held from reading or saving the note until the stages are started or stopped, so that
+//! the note matches their state. A pipeline has a `link` to a service if it is that service's log or outputs.
 
 use std::time::Duration;
 
@@ -16,6 +19,7 @@ pub(crate) const STOPPED: &[u8] = b"stopped";
 impl Pipeline {
     /// Starts any stages that aren't running. [`new`](Self::new) already starts the stages.
     pub fn start(&self) {
+        // The inputs start only once, so this does nothing if they were started before.
         self.inputs.start(&self.stream);
         self.stages.start(&self.stream);
     }
@@ -26,8 +30,9 @@ impl Pipeline {
         self.stages.stop(limit)
     }
 
-    /// Starts the inputs. Also starts the stages, unless an operator has stopped them or they run on another
-    /// server. If the pipeline is a service's log, the service is allowed to accept calls.
+    /// Puts the pipeline to work, for example when this server becomes its leader. This starts the inputs. It
+    /// also starts the stages, unless an operator has stopped them or they run on another server. If the
+    /// pipeline is a service's log, the service is allowed to accept calls.
     pub(crate) fn resume(&self) {
         let _switch = lock(&self.switch);
         if let Some(link) = &self.link {
@@ -41,6 +46,8 @@ impl Pipeline {
             // An operator has stopped the stages.
             Ok(true) => {}
             Ok(false) => self.stages.start(&self.stream),
+            // It is unknown whether the stages may run. Mark their start as failed, so that their status
+            // shows the error and `retry_failed_starts` reads the note again.
             Err(error) => self.stages.fail_start(&self.stream, &system::explain(&error)),
         }
     }
@@ -51,13 +58,15 @@ impl Pipeline {
         if !self.stages.any_awaits_retry() {
             return;
         }
-        // An operator's command may hold the lock for long, and the next round comes soon.
+        // An operator's stop may hold the lock for long. Don't wait, because this method is called
+        // periodically.
         let Ok(_switch) = self.switch.try_lock() else { return };
         match self.read_stop_note() {
             // An operator has stopped the stages. Stopping them here ends the retries.
             Ok(true) => drop(self.stages.stop(Duration::ZERO)),
             Ok(false) => self.stages.retry_starts(&self.stream),
-            // The stages' status names this error already.
+            // The note can't be read, so the stages stay failed until the next call. Their status already
+            // shows an error.
             Err(_) => {}
         }
     }
@@ -67,13 +76,13 @@ impl Pipeline {
         self.link.as_ref().is_none_or(Link::runs_stages)
     }
 
-    /// Starts the stages on an operator's request. The choice persists across restarts and failovers. Stages
-    /// that were halted or paused for crashing the process may try again.
+    /// Starts the stages on an operator's request. The choice persists across restarts and failovers.
     pub(crate) fn start_and_save(&self) -> Result<(), Error> {
         let _switch = lock(&self.switch);
         if self.is_stop_saved() {
             self.stream.save_note(STAGES_NOTE, b"running")?;
         }
+        // Stages that were halted or paused for crashing the process may try again.
         self.crashes.release();
         self.start();
         Ok(())
@@ -89,8 +98,8 @@ impl Pipeline {
         saved.map(|()| busy)
     }
 
-    /// Whether the stages are stopped. If they don't run on this server, as on a standby, the stored note
-    /// decides.
+    /// Whether the stages are stopped. The stored note decides if they were never started on this server, as
+    /// on a standby, or if they run on another server.
     pub(super) fn is_stopped(&self) -> bool {
         match self.stages.is_stopped() {
             Some(is_stopped) if self.runs_stages() => is_stopped,

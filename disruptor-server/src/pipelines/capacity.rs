@@ -1,4 +1,7 @@
 //! Computes the maximum numbers of pipelines, active pipelines and connections from the OS limits.
+//!
+//! An *idle* pipeline has given up its queue and its threads, and keeps only a few files open. Any other open
+//! pipeline is *active*. Files are *reserved* only by counting them here.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -82,6 +85,7 @@ impl Capacity {
         let reserved = self.reserved();
         // This many files must stay free for connections and active pipelines.
         let headroom = (files / 16).clamp(32, 512);
+        // A change that needs no further files is allowed even if the headroom is already used up.
         if additional == 0 || reserved + additional + headroom <= files {
             return Ok(());
         }
@@ -92,8 +96,9 @@ impl Capacity {
         )))
     }
 
-    /// Limits the active pipelines to three quarters of the scarcest resource. The rest is for connections,
-    /// inputs and replicated pipelines.
+    /// Tells the idle policy how many pipelines may be active at once, and which message explains that limit.
+    /// They get three quarters of the scarcest resource. The rest is for connections, inputs and replicated
+    /// pipelines.
     pub(super) fn apply(&self, policy: &IdlePolicy) {
         if let Some(Allowance { limit, value, active }) = self.scarcest() {
             let name = limit.name();
@@ -118,8 +123,8 @@ impl Capacity {
         let Some(files) = max_files() else { return usize::MAX };
         let Some(Allowance { active: allowed_active, .. }) = self.scarcest() else { return usize::MAX };
         let reserved_files = self.reserved();
-        // Leave files only for as many streams as can really be active. Each pipeline reserves at least one
-        // file, so there are no more pipelines than reserved files.
+        // A server with few pipelines can't reach `allowed_active`, and the files saved go to connections.
+        // The pipelines aren't counted here, but each reserves at least one file, which gives an upper bound.
         let max_pipelines = reserved_files;
         // A pipeline has two streams that can be active: its events and its dead letters.
         let max_active_streams = allowed_active.min(2 * max_pipelines);
@@ -131,11 +136,13 @@ impl Capacity {
 /// Returns how many files a pipeline may keep open while it is idle. An idle dead-letter stream has no open
 /// file.
 fn idle_files(definition: &Definition) -> usize {
+    // A stage keeps its output file or its connection, and `exec` keeps the three pipes to its program.
     let stage_files = definition.stages.keys().map(|name| match kind_name(definition, name) {
         "file" | "http" | "nats" => 1,
         "exec" => 3,
         _ => 0,
     });
+    // An idle stream keeps its journal's lock.
     let stream_files = 1;
     stream_files + stage_files.sum::<usize>()
 }
@@ -154,6 +161,7 @@ fn raise_file_limit() {
     }
 }
 
+/// Returns the current soft limit of open files, or `None` if there is no limit.
 fn max_files() -> Option<usize> {
     getrlimit(Resource::Nofile).current?.try_into().ok()
 }

@@ -50,8 +50,9 @@ pub(crate) struct Hosted {
 impl Hosted {
     pub(super) fn new(pipeline: Pipeline, instance: Option<Instance>) -> Self {
         let publishers = Arc::<Mutex<Vec<Publisher>>>::default();
-        // The stream's idle hook gets only a weak reference. A strong one would form a cycle, because each
-        // publisher refers to the stream.
+        // When the stream goes idle, drop the publishers that are kept for later requests, to free their
+        // buffers. The hook gets only a weak reference. A strong one would form a cycle, because the stream
+        // owns the hook, and each publisher refers to the stream.
         let kept = Arc::downgrade(&publishers);
         pipeline.stream().on_idle(move || {
             if let Some(kept) = kept.upgrade() {
@@ -71,6 +72,7 @@ impl Hosted {
         }
     }
 
+    /// Drops the publishers that are kept for later requests. Call this before the pipeline is closed.
     pub(super) fn drop_publishers(&self) {
         lock(&self.publishers).clear();
     }
@@ -93,8 +95,9 @@ impl Hosted {
     /// Publishes events with consecutive sequences. If the queue is full or the pipeline is waking, this
     /// waits.
     ///
-    /// `previous` is the receipt for the same request's preceding events. If those were lost, nothing is
-    /// published, so the events that a failed request has stored never have a gap.
+    /// A large request publishes its events in several calls, and `previous` is the receipt of the preceding
+    /// call. If the journal has lost that call's events, this call publishes nothing. So the stored events of
+    /// a failed request never have a gap.
     pub(crate) async fn publish<'a>(
         &self,
         previous: Option<&Receipt>,
@@ -111,18 +114,20 @@ impl Hosted {
         key: Option<IdempotencyKey<'_>>,
         messages: &[Message<'_>],
     ) -> Result<Receipt, PublishError> {
-        // The check reads the index and the journal.
+        // Checking the condition reads the index and the journal, which blocks this thread.
         self.retry_while_full(|it| {
             tokio::task::block_in_place(|| it.try_publish_if(condition, key, messages))
         })
         .await
     }
 
+    /// Calls `publish`, and repeats it for up to `FULL_TIMEOUT` while it returns `Full`. `Full` means any of
+    /// three things: the queue has no room, the stream is still waking, or a condition must be checked again.
     async fn retry_while_full(
         &self,
         mut publish: impl FnMut(&mut Publisher) -> Result<Receipt, PublishError>,
     ) -> Result<Receipt, PublishError> {
-        // Most requests succeed at once, so only a second attempt listens for room.
+        // Most requests succeed at once, so the first attempt doesn't register for a notification of room.
         match self.with_publisher(&mut publish) {
             // Box this future, so that the futures of all other requests stay small.
             Err(PublishError::Full) => Box::pin(self.wait_for_room(publish)).await,
@@ -148,6 +153,7 @@ impl Hosted {
             // Ignore a timeout, because the loop's condition notices it.
             let _ = timeout_at(deadline.into(), room).await;
         }
+        // Each attempt has asked the stream to wake. If it is still idle, a full queue wasn't the cause.
         if stream.idle_since().is_some() {
             let reason = "the pipeline is idle, and too many other pipelines are waking".to_owned();
             return Err(PublishError::Unavailable { reason });
@@ -162,14 +168,15 @@ impl Hosted {
         let _ = timeout(FLUSH_TIMEOUT, self.pipeline.stream().flush()).await;
     }
 
-    /// Waits until no other request is publishing with this idempotency key. Other requests with the key then
-    /// wait until the claim is dropped.
+    /// Waits until no other request has claimed this idempotency key, and then claims it. Other requests that
+    /// claim the key wait until the returned `Claim` is dropped.
     pub(crate) async fn claim(&self, key: &str) -> Claim<'_> {
         loop {
             // Listen before the attempt, so that a release right after the attempt isn't missed.
             let released = self.released.notified();
             {
                 let mut claimed = lock(&self.claimed);
+                // Only the key's hash is stored. If two keys collide, one request merely waits for the other.
                 let hash = claimed.hasher().hash_one(key);
                 if claimed.insert(hash) {
                     return Claim { hosted: self, hash };

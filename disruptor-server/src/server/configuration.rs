@@ -20,6 +20,7 @@ impl Builder {
     /// # Errors
     /// Returns [`Error::Config`] with every error, its location and a hint.
     pub fn check(&self) -> Result<(), Error> {
+        // `read_config` needs the services, which a start would also put into `kinds` first.
         let mut builder = self.clone();
         builder.kinds.services = Services::new(&self.services)?;
         let (config, _) = read_config(&builder)?;
@@ -27,6 +28,7 @@ impl Builder {
         if problems.is_empty() {
             return Ok(());
         }
+        // If there is a file, read it again, to give each problem its line and column.
         match &self.config {
             Some(path) => Err(Document::open(path)?.place_all(problems).into()),
             None => Err(problems.into()),
@@ -59,6 +61,7 @@ fn check_server_settings(builder: &Builder, config: &Config) -> Vec<Problem> {
 /// cluster settings override the file's, and its tokens, origins and pipelines are added. Also returns the
 /// stage kinds, with the permissions that the file grants.
 pub(super) fn read_config(builder: &Builder) -> Result<(Config, StageKinds), Error> {
+    // Check the names of the program's own engines and declared pipelines that the server monitors.
     builder.embedded.check()?;
     let mut kinds = builder.kinds.clone();
     let mut config = match &builder.config {
@@ -69,6 +72,7 @@ pub(super) fn read_config(builder: &Builder) -> Result<(Config, StageKinds), Err
     add_access(&mut config, builder)?;
     add_pipelines(&mut config, builder, &kinds)?;
     let is_cluster = config.server.cluster.is_some();
+    // Each service needs two pipelines: its log and its outputs.
     kinds.services.add_pipelines(&mut config.pipelines, is_cluster).map_err(|problem| vec![problem])?;
     Ok((config, kinds))
 }
@@ -77,6 +81,7 @@ pub(super) fn read_config(builder: &Builder) -> Result<(Config, StageKinds), Err
 /// without `--cluster`, peers, or a cluster in the file.
 fn with_cluster_settings(mut config: Config, builder: &Builder) -> Result<Config, Error> {
     let has_peers = builder.cluster_options.peers.is_some();
+    // `needs_cluster` means that `--node` was given without `--cluster`.
     if builder.needs_cluster && !has_peers && config.server.cluster.is_none() {
         let problem = Problem::new("`--node` needs a cluster");
         return Err(
@@ -94,6 +99,8 @@ fn with_cluster_settings(mut config: Config, builder: &Builder) -> Result<Config
 
 /// Adds the builder's tokens and origins, and checks the scopes of all tokens.
 fn add_access(config: &mut Config, builder: &Builder) -> Result<(), Error> {
+    // Tokens are listed twice: in `server.tokens` without their scopes, and in `options.grants` with them. A
+    // scope is the set of pipelines that a token may use.
     config.server.tokens.extend(builder.tokens.iter().map(Grant::token));
     config.server.origins.extend(builder.origins.iter().cloned());
     config.options.grants.extend(builder.tokens.iter().cloned());
@@ -128,6 +135,8 @@ fn check_address(address: &str, config: &Config) -> Option<Problem> {
         let text = format!("`{}` isn't an address with a port", address.escape_debug());
         return Some(Problem::new(text).help(format!("write it like {ADDRESS}")));
     }
+    // Other machines may connect only if the server has tokens. A host name passes, because it isn't looked
+    // up here.
     let is_open_to_network = address.parse::<SocketAddr>().is_ok_and(|address| !address.ip().is_loopback());
     if is_open_to_network && config.server.tokens.is_empty() {
         return Some(Problem::new(Error::Open { address: address.to_owned() }.to_string()));
@@ -166,10 +175,13 @@ pub(super) fn check_service_directories(builder: &Builder) -> Result<(), Error> 
 /// Returns why a service can't use `directory`, or `None` if it can. `data` is the server's data directory.
 fn check_service_directory(directory: &Path, service: &str, data: &Path) -> Option<Problem> {
     let path = directory.display();
+    // The stored definition of a service's pipeline names that service.
     if read_definition(directory).is_ok_and(|it| it.service.as_deref() != Some(service)) {
         let text = format!("{path} holds a pipeline that isn't part of the service");
         return Some(Problem::new(text).help("choose another data directory, or delete that pipeline"));
     }
+    // A service without a server stores no definition, and keeps its streams in `log` and `outputs`. A server
+    // looks for each stream in `stream`, within its pipeline's directory.
     if !Pipeline::exists(directory) && directory.join("log").is_dir() {
         let text = format!("{path} holds a service that ran without a server");
         let outputs = data.join(outputs_name(service));

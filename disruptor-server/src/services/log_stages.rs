@@ -13,7 +13,8 @@ use crate::util::lock;
 /// The stages' names, which are also their kinds, in the order of [`Stream::latencies`].
 const NAMES: [&str; 2] = ["journal", "replicate"];
 
-/// Returns the latencies of all entries, if this stage of a service is `journal` or `replicate`.
+/// Returns the histogram of how long the log's entries have waited for their sync if `stage` is `journal`, or
+/// from then on for their commit if it is `replicate`. Returns `None` for any other stage.
 pub(crate) fn log_latencies(stage: &StageStatus, log: &Stream) -> Option<LatencyHistogram> {
     let latencies = log.latencies();
     let index = NAMES.iter().position(|name| *name == stage.kind)?;
@@ -25,7 +26,8 @@ pub(crate) fn log_latencies(stage: &StageStatus, log: &Stream) -> Option<Latency
 pub(super) struct LogStages(Mutex<[RecentLatency; 2]>);
 
 impl LogStages {
-    /// Returns the status of both stages, without their place in the declaration.
+    /// Returns the status of `journal` and `replicate`. The caller adds their upstream stages. Each latency
+    /// is the median of the entries since the last call, so this also updates what `self` remembers.
     pub(super) fn status(&self, log: &Stream) -> [StageStatus; 2] {
         // All three sequences only grow. Reading the smallest first therefore ensures that `committed <=
         // synced <= published`.
@@ -44,6 +46,7 @@ impl LogStages {
 /// Returns the positions and lags of `journal` and `replicate`. Each stage lags only by the entries that wait
 /// for it, so a slow disk never shows as slow replication.
 fn progress(published: Sequence, synced: Sequence, committed: Sequence) -> [StageStatus; 2] {
+    // The entries below `ready` have reached the stage, and it has finished those below `done`.
     let stage = |name: &str, ready: Sequence, done: Sequence| {
         let position = done.unsigned_abs();
         let lag = (ready - done).max(0).unsigned_abs();

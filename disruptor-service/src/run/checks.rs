@@ -1,4 +1,8 @@
 //! Checks that a skip undoes nothing that has left the service.
+//!
+//! A *skip* is an operator's decision that the stages ignore one entry of the log, in every replay and on
+//! every replica. It is too late for a skip once a reply, an output or an effect depends on that entry. A
+//! *run* lasts from a recovery of the service until a failure or a stop.
 
 use disruptor_journal::Sequence;
 
@@ -18,14 +22,15 @@ use crate::stored::source::Source;
 /// Returns the name of an effect that has acted on the call with this sequence, if there is one.
 pub(crate) fn effect_beyond(log: &impl Source, sequence: Sequence) -> Result<Option<String>, Failure> {
     let Some(manifest) = Manifest::load(log)? else { return Ok(None) };
-    // Entries below `strict_from` were written under older rules, which let an effect act on a call at which
-    // a stage failed. Such a call must remain skippable, so ignore the effects there.
+    // An earlier release wrote the entries below `strict_from`. It let an effect act on a call even if a
+    // stage had failed at that call. An operator must still be able to skip such a call, so report no effect.
     if sequence < manifest.strict_from {
         return Ok(None);
     }
     let positions = log.effect_positions()?;
     for effect in manifest.effects() {
-        // An effect that was added after the call hasn't acted on it, although its position is past it.
+        // `first` is the first sequence that the effect handles. An effect that was added after the call
+        // hasn't acted on it, although its position is past it.
         if effect.first > sequence {
             continue;
         }
@@ -38,8 +43,9 @@ pub(crate) fn effect_beyond(log: &impl Source, sequence: Sequence) -> Result<Opt
     Ok(None)
 }
 
-/// Returns true if the log shows that the stages have handled the entry with this sequence. The proof is a
-/// later record of hashes or of a delivery, or an effect's position.
+/// Returns true if the log shows that the stages have handled the entry with this sequence. The proof is an
+/// effect's position, or a later entry that the service has written itself: the hashes of the stages'
+/// results, or the confirmation that a channel has delivered messages.
 pub(crate) fn is_handled_in_log(log: &impl Source, sequence: Sequence) -> Result<bool, Failure> {
     let is_proof = |_, entry: Entry<'_>| match entry {
         // Each of these two entries names a sequence below which the stages had handled all entries.
@@ -57,7 +63,7 @@ pub(crate) fn is_handled_in_log(log: &impl Source, sequence: Sequence) -> Result
     Ok(log.find(sequence, is_proof)?.is_some() || effect_beyond(log, sequence)?.is_some())
 }
 
-/// Returns true if any stored data shows that the stages have handled this entry.
+/// Returns true if the outputs, a snapshot or the log show that the stages have handled this entry.
 pub(super) fn is_handled<D: Declaration>(
     shared: &Shared<D>,
     Streams { log, outputs }: &Streams,
@@ -65,8 +71,8 @@ pub(super) fn is_handled<D: Declaration>(
 ) -> Result<bool, Failure> {
     let outputs_reach_entry =
         matches!(Written::find(outputs)?, Written::UpTo(last) if last.sequence >= sequence);
-    // A run that skips the entry also writes outputs past it. They prove nothing, even once that skip is
-    // undone.
+    // Outputs of later entries prove nothing if a run of this process has skipped the entry. `followed_skips`
+    // lists such entries, even if a leader has undone the skip since.
     let was_skipped = lock(&shared.current).followed_skips.contains(&sequence);
     let is_shown_by_outputs = outputs_reach_entry && !was_skipped;
     Ok(is_shown_by_outputs || sequence < newest_snapshot(log)? || is_handled_in_log(log, sequence)?)
@@ -88,8 +94,9 @@ pub(crate) fn skip_obstacle<D: Declaration>(
     Ok(None)
 }
 
-/// Records the configured skips of inputs that the service hasn't tried. A skip is permanent, so it is
-/// refused if the stored data shows that the input was handled.
+/// Adds the skips that were configured with `force_skip` to `decisions`, and saves them. These inputs are
+/// skipped without being tried first, for example because they crash the process. A skip is permanent, so it
+/// is refused if the stored data shows that the input was handled.
 pub(super) fn force_skips<D: Declaration>(
     shared: &Shared<D>,
     streams: &Streams,
@@ -109,6 +116,8 @@ pub(super) fn force_skips<D: Declaration>(
         }
         decisions.force_skip(sequence);
         decisions.save(log)?;
+        // The decisions are saved as a note of the log. This flag makes a leader wait until the standbys have
+        // that note, before it runs effects or writes outputs.
         lock(&shared.current).has_unreplicated_notes = true;
     }
     Ok(decisions)

@@ -1,4 +1,6 @@
-//! Starts a run: loads a snapshot, creates the stages, and starts the threads.
+//! Starts a run: loads a snapshot, creates the stages, and starts the threads. A *run* lasts from a recovery
+//! until a failure or a stop. Its *ports* are the data that its stages share with the service's own threads.
+//! The `Decisions` are the operator's: which calls are skipped, and which divergence is accepted.
 //!
 //! A recovery trusts only the stored data, and the feeder replays the log as it would read new calls. Each
 //! kind of result has its own record of what has already left the service, so the replay repeats none:
@@ -59,8 +61,9 @@ use crate::stored::replies::Replies;
 
 /// Starts a run from the stored data.
 ///
-/// If a [side run](crate::ring::side_run) runs the effects in place of this run, `side_effects` has the
-/// ports of those effects.
+/// `side_effects` is set if a stuck effect has held up an earlier run. That run continues as a
+/// [side run](crate::ring::side_run), and runs the effects in place of this one. `side_effects` has the ports
+/// of those effects.
 pub(super) fn start<D: Declaration>(
     shared: &Arc<Shared<D>>,
     streams: &Streams,
@@ -68,6 +71,8 @@ pub(super) fn start<D: Declaration>(
     side_effects: Option<Arc<[EffectPort]>>,
 ) -> Result<Run<D>, Failure> {
     let Streams { log, outputs } = streams;
+    // A server records that a recovery begins, so that it can tell later if the recovery has crashed the
+    // process. After too many such crashes, it refuses another recovery.
     if let Some(Err(reason)) = shared.signals.with_isolation(|it| it.begin_recovery()) {
         return Err(Failure::new(FailureKind::Crash, reason));
     }
@@ -79,7 +84,8 @@ pub(super) fn start<D: Declaration>(
     let tail = recovery.read_outputs_to_compare()?;
     recovery.report(loaded.status);
 
-    // Start the stages from the snapshot's contents.
+    // Start the stages from the snapshot's contents. They will send their parts of each new snapshot over
+    // this channel, to the thread that writes it.
     let (sender, parts) = channel();
     let ports = recovery.open_ports(side_effects, loaded.sessions, &loaded.states, sender)?;
     ports.channels.restore(loaded.channels, D::TARGETS);
@@ -111,7 +117,8 @@ fn hold_outputs(outputs: &Stream) -> Result<Position, Failure> {
     outputs.position(&format!("{HOLD_PREFIX}service"), first).map_err(outputs::unavailable)
 }
 
-/// Returns the samples of the newest stored snapshot, if there is one.
+/// Returns the samples of the newest stored snapshot, if there is one. A sample is a recent input with the
+/// workers that it was routed to. Samples reveal whether a new build routes inputs differently.
 fn newest_samples(found: &Survey) -> Vec<Sample> {
     found.snapshots.first().map_or_else(Vec::new, |newest| newest.snapshot.samples.clone())
 }
@@ -119,9 +126,12 @@ fn newest_samples(found: &Survey) -> Vec<Sample> {
 /// Returns the sequence below which the log's entries were certainly handled, as the newest snapshot or the
 /// last stored output shows.
 fn handled_end(found: &Survey, written: Written) -> Sequence {
+    // The snapshots are sorted with the newest first.
     let snapshot_end = found.snapshots.first().map_or(0, |newest| newest.snapshot.cursor.next);
     match written {
+        // `sequence` is that of the log's entry that has caused the output.
         Written::UpTo(last_output) => snapshot_end.max(last_output.sequence + 1),
+        // The stream holds no output.
         Written::Count(_) => snapshot_end,
     }
 }
@@ -145,7 +155,8 @@ impl<R> Loaded<R> {
             hash: None,
             states: Vec::new(),
             replies: Replies::default(),
-            // No call precedes the start of the log, so no client's calls are forgotten.
+            // The argument is the last sequence that may hold a call of a client that the table lacks. At the
+            // start of the log, there is none.
             clients: Clients::new(-1),
             continued: Identity::default(),
             sessions: Sessions::default(),
@@ -153,6 +164,7 @@ impl<R> Loaded<R> {
         }
     }
 
+    /// Takes a snapshot apart. `bytes` is its stored size.
     fn of<D: Declaration<Reply = R>>(snapshot: Snapshot, bytes: usize) -> Result<Self, Failure> {
         let next = snapshot.cursor.next;
         Ok(Self {
@@ -164,7 +176,8 @@ impl<R> Loaded<R> {
             }),
             hash: Some(snapshot.hash()),
             sessions: snapshot.sessions()?,
-            // An older build's snapshot has no table of clients, so every earlier client counts as forgotten.
+            // An older build's snapshot has no table of clients. All clients with calls before the snapshot
+            // then count as forgotten, so their retries get an unknown outcome and aren't applied twice.
             clients: Clients::decode(&snapshot.clients, D::decode_reply)
                 .unwrap_or_else(|| Clients::new(next - 1)),
             states: snapshot.states,
@@ -211,6 +224,8 @@ impl<'a, D: Declaration> Recovery<'a, D> {
     ) -> Result<(Self, Loaded<D::Reply>), Failure> {
         let written = Written::find(outputs)?;
         let leads = shared.signals.leads.get();
+        // Take the version before `survey` reads the manifest. If the manifest changes in between, the run
+        // then sees a newer version, and reads the manifest again.
         let note_version = log.note_version(manifest::NOTE);
         let found = survey(log, &lock(&shared.recipe), &shared.config, &decisions, Some(written))?;
 
@@ -235,7 +250,10 @@ impl<'a, D: Declaration> Recovery<'a, D> {
 
         let preconditions =
             Preconditions { handled_below, needs_snapshot, has_resharded: !resharded.is_empty() };
+        // Changes such as a new stage take effect at the end of the log, which only a leader knows. If the
+        // log ends elsewhere when the run goes live, such changes must be planned again.
         let planned_at = if leads { Some(log_end) } else { None };
+        // True if the log may hold inputs of a later build, as after a rollback.
         let has_later_input = manifest.schemas.has_later_input(&shared.config.contract);
         let recovery = Self {
             shared,
@@ -260,6 +278,8 @@ impl<'a, D: Declaration> Recovery<'a, D> {
 
     /// Reads the newest stored outputs, with which the replay compares its own.
     fn read_outputs_to_compare(&self) -> Result<Tail, Failure> {
+        // The replay begins at `cursor.next`. Below `accepted_below`, an operator has accepted a divergence,
+        // so the outputs there may differ.
         let first_compared = self.cursor.next.max(self.decisions.accepted_below);
         outputs::read_tail(self.outputs, first_compared)
     }
@@ -268,6 +288,8 @@ impl<'a, D: Declaration> Recovery<'a, D> {
     /// skips and its manifest.
     fn report(&self, snapshot: Option<SnapshotStatus>) {
         let first = self.cursor.next;
+        // The gate, through which calls enter the log, tracks how far the stages have got. The entries before
+        // the snapshot count as processed.
         self.shared.gate.set_processed(first);
         self.shared.update(|current| {
             let status = &mut current.status;
@@ -281,6 +303,8 @@ impl<'a, D: Declaration> Recovery<'a, D> {
                 self.replace_id_with_name(stage);
             }
             current.manifest = Some(self.manifest.clone());
+            // This set also keeps the skips of earlier runs. For these entries, `checks::is_handled` doesn't
+            // take later outputs as proof that they were handled.
             current.followed_skips.extend(self.decisions.skipped_inputs());
         });
     }
@@ -292,7 +316,8 @@ impl<'a, D: Declaration> Recovery<'a, D> {
         }
     }
 
-    /// Creates the ports, which the run's threads share.
+    /// Creates the ports, which the run's threads share. `states` are the loaded states of the stages, and
+    /// `parts` leads to the thread that writes snapshots.
     fn open_ports(
         &self,
         side_effects: Option<Arc<[EffectPort]>>,
@@ -316,7 +341,9 @@ impl<'a, D: Declaration> Recovery<'a, D> {
         Ok(ports)
     }
 
-    /// Estimates from the size of the loaded `states` what it would cost to clone them for a snapshot.
+    /// Estimates from the size of the loaded `states` what it would cost to clone them for a snapshot. If a
+    /// clone would pause the stages for too long, the snapshot's states are computed by replaying the log
+    /// instead, unless the configuration forbids that.
     fn estimate_clone_cost(&self, ports: &Ports, states: &[Saved]) {
         let loaded_bytes = states.iter().map(|saved| saved.bytes.len()).sum();
         *lock(&ports.clone_cost) = CloneCost::of_loaded(loaded_bytes, ports.usage());
@@ -325,15 +352,20 @@ impl<'a, D: Declaration> Recovery<'a, D> {
         }
     }
 
+    /// Returns the settings of the collector, the built-in last stage that releases replies and writes
+    /// outputs. `tail` has the newest stored outputs, with which it compares the replayed ones.
     fn collector(&self, replies: Replies, clients: Clients<D::Reply>, tail: Tail) -> Setup<D::Reply> {
+        // The outputs' sync may wait for `LINGER`, because a recovery rewrites any outputs that a crash
+        // loses.
         let publisher = self.outputs.publisher().linger(outputs::LINGER);
         Setup {
             gate: Arc::clone(&self.shared.gate),
             first: self.cursor.next,
             replies,
             clients,
-            // A retry's reply must still be there when the collector looks it up. By then the collector may
-            // also have processed the calls in flight, so keep replies for two rings longer than ids.
+            // The log recognises a retry by its id for `id_window` entries, and the collector then needs the
+            // original's reply. By that time it may also have processed the calls in flight, so replies are
+            // kept for longer than ids, by twice the size of the log's queue.
             reply_window: self.log.id_window() + 2 * self.log.ring_size() as i64,
             writer: OutputWriter::new(publisher, self.written, tail, self.produced),
             skipped: self.decisions.skipped_inputs(),
@@ -348,6 +380,7 @@ impl<'a, D: Declaration> Recovery<'a, D> {
         Limits::new(self.log.max_event_bytes(), self.outputs.max_event_bytes())
     }
 
+    /// Gathers everything from which `launch` creates the stages. This starts no thread.
     fn wire(
         &self,
         ports: &Arc<Ports>,
@@ -365,11 +398,13 @@ impl<'a, D: Declaration> Recovery<'a, D> {
         let mut wiring = Wiring::new(Arc::clone(ports), basis, states, config);
         wiring.collector = Some(collector);
         wiring.placement = lock(placement).clone();
+        // These are the stages that other processes run.
         wiring.elsewhere = lock(recipe).places.elsewhere(D::STAGES, config).map_err(Failure::storage)?;
         Ok(wiring)
     }
 
-    /// Creates the handle through which other threads reach the run. `consumer` is the feeder's.
+    /// Creates the handle through which other threads reach the run. `consumer` is the one with which the
+    /// feeder reads the log, so the handle's `stopper` interrupts the feeder's wait.
     fn run_handle(&self, ports: Arc<Ports>, monitor: Monitor, consumer: &Consumer) -> Arc<RunHandle> {
         Arc::new(RunHandle {
             stalls: Mutex::new(vec![None; ports.effects.len()]),
@@ -407,8 +442,9 @@ impl<'a, D: Declaration> Recovery<'a, D> {
     ) -> SnapshotWriter<D> {
         let mut replayer =
             Replayer { baselines: Vec::new(), decisions: self.decisions.clone(), limits: self.limits() };
-        // A snapshot can be computed by replaying the log from a baseline. The run's start is the first one,
-        // unless a reshard has made the run's states differ from the loaded ones.
+        // The replayer computes a snapshot by replaying the log from a baseline: a point at which the hash of
+        // the states is known. The run's start is the first baseline, except after a reshard. A reshard
+        // redistributes the states among the workers, so `loaded_hash` no longer describes them.
         if self.resharded.is_empty() {
             replayer.add_baseline(Baseline {
                 next: self.cursor.next,
@@ -430,6 +466,8 @@ impl<'a, D: Declaration> Recovery<'a, D> {
         }
     }
 
+    /// Creates the sequencer, with which the feeder decodes the log's entries into the ring. `continued`
+    /// comes from the snapshot, and names the client whose calls the next entry may continue.
     fn sequencer(&self, ports: &Arc<Ports>, continued: Identity) -> Sequencer<D> {
         let config = &self.shared.config;
         let skipped = self.decisions.skipped_inputs();
@@ -439,7 +477,8 @@ impl<'a, D: Declaration> Recovery<'a, D> {
         sequencer
     }
 
-    /// Creates the feeder, which passes the entries from `consumer` to the stages.
+    /// Creates the feeder, which passes the entries from `consumer` to the stages. `replicate` is the index
+    /// of the progress word of the stage `replicate`, which the feeder moves past the committed entries.
     fn feeder(
         &self,
         writer: &SnapshotWriter<D>,
@@ -481,10 +520,11 @@ impl<'a, D: Declaration> Recovery<'a, D> {
     }
 }
 
-/// Waits for the stage processes, if there are any, and starts the stages.
+/// Starts the stages. If other processes run some of the stages, this first waits for those processes.
 fn launch<D: Declaration>(shared: &Arc<Shared<D>>, wiring: &mut Wiring<D>) -> Result<Launched<D>, Failure> {
     #[cfg(all(feature = "processes", target_os = "linux"))]
     super::gather::gather(shared, wiring)?;
+    // The recipe clones the user's handlers, which may panic.
     let launched = catch(|| (lock(&shared.recipe).launch)(wiring));
     launched.map_err(|panic| Failure::storage(format!("creating the stages {panic}")))?
 }
@@ -512,7 +552,8 @@ fn spawn_snapshots<D: Declaration>(
     spawn::<D>("snapshots", &ports, move || writer.run(&parts))
 }
 
-/// Starts the feeder. Returns its thread if it has got one of its own.
+/// Starts the feeder on a new thread, and returns that thread. With a `host`, it sends the feeder to a thread
+/// of the ring instead, and returns `None`.
 fn spawn_feeder<D: Declaration>(
     feeder: Feeder<D>,
     feed: Box<dyn Feed<D::Event>>,
@@ -520,8 +561,9 @@ fn spawn_feeder<D: Declaration>(
     placement: &Placement,
 ) -> Option<JoinHandle<()>> {
     if let Some(host) = host {
-        // The feeder also runs stages, so the ring has already started a thread that waits for it. If that
-        // thread has ended, the ring has failed, which the supervisor notices.
+        // The feeder shares its thread with some stages, the `guests`. The ring has already started that
+        // thread, which waits for this closure. If the send fails, the thread has ended and the ring has
+        // failed, which the supervisor notices.
         drop(host.send(Box::new(move |guests| feeder.run(feed, Some(guests)))));
         return None;
     }
@@ -543,6 +585,7 @@ fn run_feeder_on<D: Declaration>(core: Option<usize>, feeder: Feeder<D>, feed: B
 /// Starts the thread that runs queries, if any stage has a state. Nobody joins it, because a query may never
 /// return.
 fn spawn_queries<D: Declaration>(ports: &Arc<Ports>) {
+    // `workers` lists only the workers of stateful stages.
     if !ports.workers.is_empty() {
         let served = Arc::clone(ports);
         spawn::<D>("queries", ports, move || served.serve_queries());

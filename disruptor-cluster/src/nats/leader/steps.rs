@@ -1,4 +1,12 @@
 //! The leader's loop: what it may do next, and what it waits for.
+//!
+//! The leader writes *records* to the *log*, which is the stream's copy in JetStream. A record is *in flight*
+//! until JetStream acknowledges it. It is *lost* (`is_lost`) if it was rejected or got no response, and the
+//! leader must then read the log to see what was written. The *backlog* has the unsent updates of the
+//! consumers: their positions, states and notes.
+//!
+//! A *term* is one node's time as the leader, and *ballots* order the terms. A term has one or more *epochs*:
+//! a new one begins after a lost record, and when the voters change.
 
 use async_nats::Subscriber;
 use futures_util::StreamExt;
@@ -41,11 +49,13 @@ impl Leading<'_> {
             beats: self.node.rpc.subscribe_beats().await?,
             acks: self.node.rpc.subscribe_acks().await?,
         };
+        // Announce this leader with a first heartbeat.
         self.beat().await;
         loop {
             // Each event must fit into one NATS message. Set the limit in every iteration, because NATS may
             // restart with a different maximum message size.
             self.source.limit_event_size(self.max_message_bytes().saturating_sub(OVERHEAD_BYTES));
+            // Refuse new events while too many voters have a full disk.
             self.refuse_events_without_room();
             if self.is_lost {
                 let still_leads = self.recover().await?;
@@ -54,6 +64,8 @@ impl Leading<'_> {
                 }
             }
             self.commit().await?;
+            // This does nothing unless a step-down has begun. It returns true if the leader gives up on an
+            // orderly handover.
             let must_step_down_now = self.hand_over().await;
             if must_step_down_now {
                 return Ok(self.after_end());
@@ -69,7 +81,8 @@ impl Leading<'_> {
     async fn take_step(&mut self, inboxes: &mut Inboxes) -> Result<Option<Next>, Error> {
         let may_send_events = match self.phase() {
             Phase::Open => {
-                // Send only one record per step, so that events keep flowing while a large state is sent.
+                // Send only one record of the backlog per step, so that events keep flowing while a
+                // consumer's large state is sent.
                 self.send_backlog_record().await?;
                 self.commit_gathered_notes().await?;
                 self.may_send_events()
@@ -85,6 +98,7 @@ impl Leading<'_> {
 
     /// Returns what this leader may send now.
     fn phase(&self) -> Phase {
+        // `event_parts` has the unsent chunks of events that were too large for one record.
         if !self.event_parts.is_empty() {
             return Phase::Chunks;
         }
@@ -107,8 +121,15 @@ impl Leading<'_> {
     async fn handle_next(&mut self, inboxes: &mut Inboxes, may_send: bool) -> Result<Option<Next>, Error> {
         let next_tick = self.next_tick();
         let may_send_chunk = !self.event_parts.is_empty() && self.has_room();
-        // Commands that arrive at the end of a handover stay queued until this node is a standby.
+        // A step-down has begun (`end`), and the closed stream has been read to its end (`has_all`). Commands
+        // that arrive from then on stay queued until this node is a standby.
         let is_handover_ending = self.end.is_some() && self.has_all;
+        // The less obvious branches:
+        // - `ready(())` completes at once, so a chunk is sent whenever one may be.
+        // - `notes.wait` completes when a note is saved. `gather` adds the unsent updates to the backlog.
+        // - `finished` completes when the checkpoint has been stored in the background.
+        // - `probed` has the answer to an idle leader's check that the log is intact.
+        // - `asks` has the standbys' requests.
         tokio::select! {
             response = first_response(&mut self.flights), if !self.is_lost => {
                 return Ok(self.handle_publish_ack(response).await);
@@ -137,9 +158,10 @@ impl Leading<'_> {
         Ok(None)
     }
 
-    /// Handles a standby's ack. If it reveals a later term, this node must step down, and the result says
-    /// what it does next.
+    /// Records how far a standby has got. If its ack reveals a later term, this node must step down, and the
+    /// result says what it does next.
     fn handle_standby_ack(&mut self, message: &async_nats::Message) -> Option<Next> {
+        // `handle_ack` records the ack, and returns false for a later term.
         let reveals_later_term = Ack::decode(&message.payload).is_some_and(|ack| !self.handle_ack(ack));
         if reveals_later_term { Some(self.after_end()) } else { None }
     }
@@ -151,7 +173,8 @@ impl Leading<'_> {
         match term {
             Some(term) if term.ballot > self.term.ballot => return Some(self.after_end()),
             Some(_) => {}
-            // A leader of an earlier version sends no term, so only the log can show who leads.
+            // A leader that runs an earlier release sends no term, so only the log can show who leads. If its
+            // epoch is later, setting `is_lost` makes this node read the log.
             None => self.is_lost |= beat.epoch > self.checkpoint.epoch(),
         }
         None
@@ -164,15 +187,18 @@ impl Leading<'_> {
         // No command names the leader that takes over.
         let successor = None;
         match command {
+            // This node already leads. A scrub could check only the checkpoint, which is rewritten anyway.
             Command::Promote(_) | Command::Scrub => {}
             Command::Stop(limit) | Command::Restart(limit) => self.begin_end(successor, limit, Next::Stop),
             Command::Leave(limit) => {
-                // The node remembers the request, while this leader begins to step down.
+                // Step down, and reopen the stream as a standby. The node remembers the request, so that it
+                // then leaves the voters.
                 self.node.handle_command(Some(command));
                 self.begin_end(successor, limit, Next::Open);
             }
             Command::Resolve(_) => {
-                // The node remembers the request, and this leader steps down at once.
+                // An operator makes this replica's history authoritative. Step down at once. The node
+                // remembers the request, and carries it out as a standby.
                 self.node.handle_command(Some(command));
                 return Some(self.after_end());
             }
@@ -191,8 +217,9 @@ impl Leading<'_> {
         }
     }
 
-    /// Moves the log's leadership away from the local NATS server. Otherwise, one machine failure would take
-    /// down both the pipeline's leader and the log's leader.
+    /// JetStream replicates the log among the NATS servers, and one of them leads it. If that is the local
+    /// NATS server, this moves the leadership to another. Otherwise, one machine failure would take down both
+    /// the pipeline's leader and the log's leader.
     async fn keep_log_leader_away(&mut self) {
         let timeout = self.beat_interval();
         self.next_leader_check = Instant::now() + LEADER_CHECK_INTERVAL;

@@ -1,4 +1,8 @@
 //! When and how a leader stores its checkpoint.
+//!
+//! The *checkpoint* is a file with the replication state that survives a restart. The *log* is the stream's
+//! copy in JetStream, and consists of numbered *records*. `checkpoint.log` is the number of the last record
+//! that the checkpoint covers.
 
 use std::time::Duration;
 
@@ -11,8 +15,9 @@ use crate::Error;
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Leading<'_> {
-    /// Stores the checkpoint now.
+    /// Stores the checkpoint on this thread, and returns once it is on the disk.
     pub(super) async fn store(&mut self) -> Result<(), Error> {
+        // Wait for a store in the background first, or its older checkpoint could overwrite this one.
         if self.storing.is_some() {
             finished(&mut self.storing).await?;
         }
@@ -22,20 +27,24 @@ impl Leading<'_> {
         Ok(())
     }
 
+    /// Begins to store the checkpoint in the background, if enough time has passed or enough was sent.
     pub(super) fn store_if_due(&mut self) {
         let is_due_by_time = self.stored_at.elapsed() >= CHECKPOINT_INTERVAL && self.unstored_bytes > 0;
-        // After a crash, the log must still hold all records since the stored checkpoint. So don't wait for
-        // the interval once a quarter of the log's retention has been written.
+        // JetStream retains only the last `keep` bytes of the log. After a crash, it must still have all
+        // records since the stored checkpoint. So don't wait for the interval once a quarter of `keep` has
+        // been sent.
         if is_due_by_time || self.unstored_bytes > self.node.cluster.settings().keep / 4 {
             self.begin_storing();
         }
     }
 
     /// Stores the checkpoint on another thread, because syncing it to a busy disk would delay all commits.
+    /// Does nothing if such a store is already running. The leader's loop gets the result from `finished`.
     pub(super) fn begin_storing(&mut self) {
         if self.storing.is_none() {
             self.stored_at = Instant::now();
-            // The checkpoint doesn't cover the records in flight, so they still count as unstored.
+            // The checkpoint doesn't cover the records that JetStream hasn't acknowledged yet, so they still
+            // count as unstored.
             let bytes_in_flight = self.bytes as u64;
             self.unstored_bytes = bytes_in_flight;
             let checkpoint = self.checkpoint.clone();

@@ -1,4 +1,8 @@
 //! Reserves and frees the memory for a group's open events.
+//!
+//! An event is *open* once the group has read it from the stream, until the group has finished it. The
+//! dispatcher lists the open events. `room` is how many of them the memory budget allows, and the group's
+//! option `max_pending` limits them too.
 
 use super::{GroupState, RESERVATION_STEP_EVENTS};
 
@@ -11,7 +15,8 @@ impl GroupState {
         self.dispatcher.open_events() < self.room.min(self.options.max_pending as usize)
     }
 
-    /// Grows the dispatcher's reservation if it is full. Returns whether the group may read another event.
+    /// If the open events have used up `room`, reserves memory for more, as far as the budget and
+    /// `max_pending` allow. Returns whether the group may read another event.
     pub(super) fn make_room(&mut self) -> bool {
         while self.dispatcher.open_events() >= self.room
             && self.room < self.options.max_pending as usize
@@ -28,7 +33,8 @@ impl GroupState {
         self.dispatcher.shrink();
         self.unresolved.shrink_to_fit();
         let open = self.dispatcher.open_events();
-        // Leave room for at least one more event, but keep memory reserved only for the open ones.
+        // Reserve memory only for the open events, but round `room` up beyond them. The group can then read
+        // at least one more event, even if the budget is exhausted.
         self.room = (open + 1).next_multiple_of(RESERVATION_STEP_EVENTS);
         self.memory.resize(open * OPEN_EVENT_BYTES);
     }

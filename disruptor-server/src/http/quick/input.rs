@@ -1,4 +1,7 @@
 //! Reads the requests of the fast path into one buffer, within the memory budget.
+//!
+//! The fast path serves small requests without hyper. Once its input has *ended*, it sends the outstanding
+//! responses, and hands the connection and any unparsed bytes to hyper.
 
 use std::pin::pin;
 use std::task::{Context, Poll};
@@ -50,13 +53,16 @@ impl Input {
         if self.has_ended {
             return false;
         }
+        // `read` holds the beginning of a request. If that has outgrown one read, the memory budget must
+        // cover the larger buffer.
         let needs_large_buffer = self.read.len() >= READ_BYTES;
         if needs_large_buffer && !self.enlarge(account) {
             // Leave the fast path. In hyper, the request can wait for memory, like any large request.
             self.has_ended = true;
             return false;
         }
-        // A request in flight still uses a part of the buffer, so asking for much room would allocate anew.
+        // The body of a request in flight is a slice of this buffer's allocation, so `reserve` can't reuse
+        // that space. Ask for little room then, to avoid a new allocation.
         self.read.reserve(if is_idle { READ_BYTES } else { MIN_READ_BYTES });
         let Poll::Ready(result) = pin!(stream.read_buf(&mut self.read)).poll(context) else { return false };
         self.has_ended = matches!(result, Ok(0) | Err(_));
@@ -80,6 +86,7 @@ impl Input {
         }
     }
 
+    /// Drops a request of this size from the buffer. The caller has already started it without `parse`.
     pub(super) fn skip(&mut self, bytes: usize) {
         self.read.advance(bytes);
         self.needs_more = self.read.is_empty();

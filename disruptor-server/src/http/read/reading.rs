@@ -2,6 +2,10 @@
 //!
 //! A waiting reader holds no events in memory. If its client stalls in the middle of a large event, the
 //! reader keeps only the number of bytes that were sent, and serializes the event again later.
+//!
+//! The `Outlet` tracks how many bytes the client's socket accepts, and reserves memory for the buffers that
+//! the reader keeps between two chunks. A reader that *follows* waits for new events, and any other reader
+//! ends at a fixed sequence.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -119,6 +123,8 @@ pub(super) struct Reading {
 }
 
 impl Reading {
+    /// Creates a reader that sends at most `limit` events. It ends before the sequence `until`, or follows
+    /// new events if that is `None`.
     pub(super) fn new(
         app: &App,
         hosted: &Hosted,
@@ -132,6 +138,7 @@ impl Reading {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let stops = app.stops();
         let deletion = hosted.deletion.clone();
+        // Interrupt a long-running filter when the server stops or the pipeline is deleted.
         consumer.stop_when(Arc::new(move || *stops.borrow() || deletion.has_begun()));
         Self {
             consumer,
@@ -158,6 +165,7 @@ impl Reading {
         self.movable_start = Some(start);
     }
 
+    /// Returns a receiver whose value becomes true when the server stops.
     pub(super) fn stops(&self) -> watch::Receiver<bool> {
         self.stops.clone()
     }
@@ -190,6 +198,7 @@ impl Reading {
             if self.outlet.is_full() {
                 self.wait_for_socket().await;
             }
+            // This waits only if the last step couldn't reserve memory for its buffers.
             self.outlet.wait_for_memory().await;
             let permit = if self.must_filter() { self.wait_to_filter().await } else { None };
             if let Some(step) = self.step(max_bytes, permit) {
@@ -203,6 +212,8 @@ impl Reading {
 
     /// Returns the next step if it is ready without waiting.
     pub(super) fn try_next(&mut self, max_bytes: usize) -> Option<Step> {
+        // There is no room while the reader must wait for its socket or for memory. A pending `end` is left
+        // for `next` to deliver.
         if self.outlet.room() == 0 || self.end.is_some() {
             return None;
         }
@@ -213,7 +224,8 @@ impl Reading {
         self.step(max_bytes, Some(permit))
     }
 
-    /// Whether the next step may block in the consumer, and so needs a permit from `filtering`.
+    /// Whether the next step may block its thread, by running filters or by waiting for the key index. Such a
+    /// step needs a permit from `filtering`.
     fn must_filter(&self) -> bool {
         // The buffered rest of an event is sent without the consumer.
         let has_buffered_rest = self.partial.as_ref().is_some_and(|partial| !partial.rest.is_empty());
@@ -226,6 +238,7 @@ impl Reading {
         self.wait(Box::pin(Arc::clone(&self.filtering).acquire_owned())).await.ok()
     }
 
+    /// Waits until the socket accepts more data, and records how much in the outlet.
     async fn wait_for_socket(&mut self) {
         // Yield first, so that hyper writes the earlier chunks to the socket. Otherwise the socket's free
         // space wouldn't account for those chunks.
@@ -234,7 +247,8 @@ impl Reading {
         self.outlet.set_room(room);
     }
 
-    /// Awaits a future. If the future doesn't complete quickly, this frees the buffers.
+    /// Awaits a future, and frees the reader's buffers if that takes long. While the future is pending, the
+    /// reader keeps its buffers for up to `keep_timeout`, or not at all if that is `None`.
     async fn wait<T>(&mut self, mut future: impl Future<Output = T> + Unpin) -> T {
         if let Some(result) = (&mut future).now_or_never() {
             return result;
@@ -271,6 +285,7 @@ impl Reading {
         if keep_timeout.is_none() {
             self.release();
         }
+        // Without a `keep_timeout`, the last branch below is disabled, so the default duration is never used.
         let expired = async { tokio::time::sleep(keep_timeout.unwrap_or_default()).await };
         tokio::select! {
             ready = self.consumer.wait_async() => WakeUp::Consumer(ready),
@@ -292,7 +307,8 @@ impl Reading {
         if self.is_within_event() { None } else { Some(Step::Heartbeat) }
     }
 
-    /// Frees all buffers. If they held the unsent rest of an event, the consumer will repeat that event.
+    /// Frees all buffers. If they held the unsent rest of an event, the consumer moves back by one event, so
+    /// that `serialize_rest` can serialize that event again.
     fn release(&mut self) {
         let must_repeat = self.partial.as_ref().is_some_and(|partial| !partial.rest.is_empty());
         if let Some(partial) = &mut self.partial {
@@ -319,7 +335,8 @@ impl Reading {
             return self.end.take().map(Step::End);
         }
         self.outlet.spend(bytes.len());
-        // The buffer of a partly sent event stays allocated as a whole, so its sent bytes count too.
+        // Reserve memory for the buffers that the reader keeps until its next step, or else free them. The
+        // buffer of a partly sent event stays allocated as a whole, so its sent bytes count too.
         let partial_bytes = self.partial.as_ref().map_or(0, |it| it.sent_bytes + it.rest.len());
         let may_keep_buffers = self.outlet.keep(self.consumer.held_bytes() + partial_bytes);
         if !may_keep_buffers {
@@ -342,7 +359,8 @@ impl Reading {
     fn begin_events(&mut self, max_bytes: usize) -> Bytes {
         let mut buffer = BytesMut::with_capacity(self.capacity);
         let is_websocket = self.writer.frame() == Frame::Nothing;
-        // A WebSocket message carries exactly one event. Asking for one byte gives one whole event.
+        // A WebSocket message carries exactly one event. `fill` writes only whole events, and stops once it
+        // has the wanted bytes, so asking for one byte gives one event.
         let wanted_bytes = if is_websocket { 1 } else { max_bytes };
         let last = self.fill(&mut buffer, wanted_bytes);
         // Expect the next chunk to be as large as this one, plus a small margin.
@@ -357,6 +375,8 @@ impl Reading {
     /// Returns the first `chunk_bytes` of the buffer, which end within the event `last`. The rest of that
     /// event is kept in `partial`.
     fn split_last_event(&mut self, mut buffer: BytesMut, last: Written, chunk_bytes: usize) -> Bytes {
+        // Copy the bytes, because a slice queued in the connection's buffer would keep the whole event
+        // allocated.
         let chunk = Bytes::copy_from_slice(&buffer[..chunk_bytes]);
         buffer.advance(chunk_bytes);
         let sent_bytes = chunk_bytes - last.offset;
@@ -387,10 +407,12 @@ impl Reading {
     /// that isn't possible, for now or for good.
     fn serialize_rest(&mut self, partial: &Partial) -> Option<Bytes> {
         let mut buffer = BytesMut::new();
-        // `release` has made the consumer repeat the event. Asking for one byte gives the whole event.
+        // `release` has moved the consumer back to this event. `fill` writes only whole events, so asking for
+        // one byte gives exactly this event.
         let written = self.fill(&mut buffer, 1);
         if self.consumer.is_busy() {
-            // The event's filters were interrupted, so a later step tries again.
+            // The consumer was interrupted before it had the event, for example in a filter. A later step
+            // tries again.
             return None;
         }
         let is_same_event = written.is_some_and(|it| it.sequence == partial.sequence && it.offset == 0);
@@ -435,14 +457,17 @@ impl Reading {
         let event = match self.consumer.poll() {
             Ok(Polled::Event(event)) => event,
             Ok(Polled::Empty) if follows => return Attempt::NoEventYet,
-            // Without `follow`, reading is complete, even if the stage in `after` hasn't reached the end of
-            // the stream yet.
+            // A reader that doesn't follow ends here, even before `until`. That happens if it reads behind a
+            // stage (the query's `after`), and that stage hasn't reached the end of the stream yet.
             Ok(Polled::Empty) => return Attempt::Ended(End::Complete),
+            // `Busy` means that the poll was interrupted, and should be repeated. But once a deletion has
+            // begun, a long-running filter is interrupted every time, so reading must end.
             Ok(Polled::Busy) if self.deletion.has_begun() => return Attempt::Ended(self.explain(None)),
             Ok(Polled::Busy) => return Attempt::NoEventYet,
             Err(error) => return self.skip_or_end(error),
         };
-        // Now that reading has begun, it must not skip events any more.
+        // The client now gets an event. If retention removes a later one, that is an error, because skipping
+        // it would leave a gap.
         self.movable_start = None;
         let mut written = Written { sequence: event.sequence, offset: buffer.len(), id: None };
         if self.writer.frame() == Frame::ServerSent {
@@ -459,6 +484,7 @@ impl Reading {
     fn skip_or_end(&mut self, error: ConsumeError) -> Attempt {
         match error {
             ConsumeError::Gone { wanted, first } if self.movable_start == Some(wanted) => {
+                // Retention may remove `first` too before it is read, so allow another skip.
                 self.movable_start = Some(first);
                 match self.consumer.skip_to(first) {
                     Ok(()) => Attempt::Skipped,
@@ -483,8 +509,8 @@ impl Reading {
         }
         match error {
             None => End::Closed,
-            // If the stream closes, end the response without an error only for a reader with `follow`, which
-            // reconnects. Any other reader would assume that it had received all events.
+            // The stream has closed. A reader that follows reconnects, so its response ends without an error.
+            // Any other reader gets `Failed` below, or it would assume that it had received all events.
             Some(ConsumeError::Closed { .. }) if self.follows() => End::Closed,
             Some(error @ ConsumeError::Gone { .. }) => End::Gone(error.into()),
             Some(error) => End::Failed(error.into()),

@@ -2,6 +2,10 @@
 //!
 //! A rule is a function in `rules`, `stages`, `groups` or `services` that returns a `Finding`.
 //! `Alerts::find` calls the rules about the server, and `Alerts::find_in_pipeline` those about one pipeline.
+//!
+//! A `Finding` is an alert whose start time may still be unknown. A `Sample` is one pipeline's state in an
+//! observation. A `Tracker` keeps the last minute of a stage's or group's readings, such as its position and
+//! lag, so that a rule can tell whether it makes progress.
 
 mod finding;
 mod groups;
@@ -85,16 +89,18 @@ struct Losses {
 }
 
 impl Losses {
-    /// Returns the losses to start from, for a counter that is read for the first time, as `total`.
+    /// Returns the losses to start from, when a counter is first read and has the value `total`.
     fn baseline(kind: AlertKind, total: u64) -> Self {
-        // The count of expired events survives restarts, and old losses must not raise a new alert.
+        // The count of expired events, which retention has removed before they were handled, survives
+        // restarts. Take `total` as already known, so that old losses raise no new alert. For any other
+        // counter, all of `total` counts as new.
         if kind == AlertKind::Expired { Self { total, ..Self::default() } } else { Self::default() }
     }
 
     /// Returns the losses after the counter has been read as `total`. `recent` keeps growing with each loss,
     /// and is reset once there has been no loss for [`LOSS_WINDOW`].
     fn update(self, total: u64, now: Instant) -> Self {
-        // A counter that decreases has been reset.
+        // A counter that decreases has been reset, so its whole value is new.
         let added = total.checked_sub(self.total).unwrap_or(total);
         let is_last_loss_recent = self.last.is_some_and(|last| now - last < LOSS_WINDOW);
         let carried_over = if is_last_loss_recent { self.recent } else { 0 };
@@ -117,13 +123,16 @@ impl Alerts {
             }
         }
         let found = self.find(observed, &AlertOverrides::default(), now);
+        // Remember when each condition began. Those that have cleared are dropped, so a condition that recurs
+        // gets a new start time.
         let first_seen = |it: &Finding| (it.identity(), self.since(it, now));
         self.first_seen = found.iter().map(first_seen).collect();
         self.to_alerts(found, now)
     }
 
     /// Updates the counters of the events that a pipeline's inputs, stages and groups have skipped or lost.
-    /// `earlier` has the counters of the previous observation. On a standby, the groups aren't counted.
+    /// `earlier` has the counters of the previous observation. On a standby, the groups aren't counted,
+    /// because the leader runs them and raises their alerts.
     fn count_losses(
         &mut self,
         sample: &Sample,
@@ -142,7 +151,8 @@ impl Alerts {
         }
         for stage in &status.stages {
             count(AlertKind::Expired, &stage.name, stage.counts.expired);
-            // The dead letters of a served pipeline have an alert of their own.
+            // A served pipeline stores its dead letters, and `rules::dead` reports them. Agents and declared
+            // pipelines have only this count here.
             if !status.source.is_served() {
                 count(AlertKind::DeadLetters, &stage.name, stage.failed);
             }
@@ -154,8 +164,9 @@ impl Alerts {
         }
     }
 
-    /// Gives a reading to the tracker of each group and running stage. Existing trackers move from `earlier`
-    /// to `self`.
+    /// Records the current reading of each group and running stage in its tracker. The trackers move from
+    /// `earlier` to `self`, and missing ones are created. Any other stage is left without a tracker, and so
+    /// gets no alerts about its progress.
     fn track(&mut self, sample: &Sample, earlier: &mut HashMap<Subject, Tracker>, now: Instant) {
         let status = &sample.status;
         let mut record = |name: &str, reading: Reading| {
@@ -167,7 +178,8 @@ impl Alerts {
         for group in &status.groups {
             record(&group.stage_name(), groups::reading(group));
         }
-        // One alert covers all stages of a service that is recovering or has failed.
+        // Don't track the stages of a stopped pipeline, or of a service that isn't live. One alert about the
+        // pipeline or the service covers them all.
         let is_down = status.service.as_ref().is_some_and(|service| service.phase != ServicePhase::Live);
         if is_down || status.state == PipelineState::Stopped {
             return;
@@ -177,7 +189,8 @@ impl Alerts {
         }
     }
 
-    /// Evaluates the last observation with a caller's limits, without affecting other callers.
+    /// Returns the alerts under the limits that one client has asked for. `observed` is the observation that
+    /// `update` has just processed. This changes no state, so other clients' alerts aren't affected.
     pub(super) fn judge(
         &self,
         observed: &Observed,
@@ -189,11 +202,13 @@ impl Alerts {
 
     /// Applies all rules to an observation. `overrides` replaces some of the default limits.
     fn find(&self, observed: &Observed, overrides: &AlertOverrides, now: SystemTime) -> Vec<Finding> {
+        // `of(name)` sets the pipeline that a finding is about.
         let mut found = Vec::new();
         found.extend(observed.space.and_then(rules::disk));
         found.extend(observed.limits.iter().filter_map(rules::system_limit));
         found.extend(rules::servers(&observed.down));
-        // An outage of the whole cluster gets a critical alert below, which makes this warning redundant.
+        // Warn about an unreachable part of the cluster, unless the whole cluster has an outage.
+        // `rules::outage` below reports that as critical.
         if !observed.outages.0.contains_key(CLUSTER) {
             found.extend(observed.cluster.as_deref().map(rules::cluster));
         }
@@ -245,7 +260,8 @@ impl Alerts {
             found.extend(rules::expired(&status.name, expired));
             // Only a stage that should be running on this server has a tracker.
             let Some(tracker) = self.tracker(&pipeline.name, &status.name) else { continue };
-            // A stuck effect of a service already has a more precise alert.
+            // If this stage is a stuck effect, the rules about its service have already reported it in more
+            // detail.
             if pipeline.service.is_some() && is_found_stuck(found, &status.name) {
                 continue;
             }
@@ -265,6 +281,7 @@ impl Alerts {
     ) {
         let pipeline = &sample.status;
         for group in &pipeline.groups {
+            // In alerts, a group appears as the stage `group:NAME`.
             let stage = group.stage_name();
             let limits = with_overrides(groups::limits(group), overrides);
             let expired = self.recent_losses(AlertKind::Expired, &pipeline.name, &stage);
@@ -277,7 +294,8 @@ impl Alerts {
         }
     }
 
-    /// Returns how many events the input, stage or group `name` has recently lost in the way `kind`.
+    /// Returns how many events the input, stage or group `name` has recently lost. `kind` selects the
+    /// counter: skipped input, expired events or dead letters.
     fn recent_losses(&self, kind: AlertKind, pipeline: &str, name: &str) -> u64 {
         self.losses.get(&(kind, Subject::new(pipeline, name))).map_or(0, |losses| losses.recent)
     }
@@ -291,6 +309,7 @@ impl Alerts {
         finding.since.or_else(|| self.first_seen.get(&finding.identity()).copied()).unwrap_or(now)
     }
 
+    /// Gives each finding its start time, and sorts the alerts with the most severe first.
     fn to_alerts(&self, found: Vec<Finding>, now: SystemTime) -> Vec<Alert> {
         let alert = |finding: Finding| {
             let since = humantime::format_rfc3339_seconds(self.since(&finding, now)).to_string();
@@ -307,6 +326,7 @@ fn is_found_stuck(found: &[Finding], stage: &str) -> bool {
     found.iter().any(|it| it.alert.kind == AlertKind::Stuck && it.alert.stage.as_deref() == Some(stage))
 }
 
+/// Replaces each limit for which a client has given its own value.
 fn with_overrides(mut limits: AlertLimits, overrides: &AlertOverrides) -> AlertLimits {
     let duration = |seconds: f64| Duration::try_from_secs_f64(seconds.max(0.0)).unwrap_or(Duration::MAX);
     if let Some(seconds) = overrides.stuck {

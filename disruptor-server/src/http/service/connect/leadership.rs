@@ -1,6 +1,8 @@
-//! Notices that another server leads while this one can't tell, because it is cut off or its disk hangs. The
-//! grace periods have begun there, so heartbeats from here would cost the clients their sessions, and keep them
-//! from the server that can answer their calls.
+//! Ends a service's connections if no majority confirms that this server still leads.
+//!
+//! A leader that is cut off, or whose disk hangs, may be replaced without noticing. The new leader then gives
+//! each session a *grace period* in which its client must reconnect. If the old leader kept sending
+//! heartbeats, its clients would stay with it, get no answers, and lose their sessions.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,12 +15,17 @@ use crate::http::problem::ApiError;
 use crate::services::ServiceHost;
 use crate::util::lock;
 
-/// Fails if a majority has been asked to confirm this leader, and hasn't done so for a quarter of `silence`,
-/// which comes from `Silence::for_leadership`. Call this at every tick, because it also does the asking.
+/// Fails if this server has waited for a quarter of `silence` for a majority to confirm that it leads.
+/// `silence` is how long the connection may go without a sign of life, as `Silence::for_leadership` computes
+/// it. Without a Raft cluster, this always succeeds.
+///
+/// Call this periodically, because it also starts the checks: one at a time, and at most ten per `silence`.
+/// All connections to the service share these checks.
 pub(super) fn confirm(peer: &Peer, silence: Duration) -> Result<(), ApiError> {
     let Some(cluster) = peer.app.cluster.as_ref().filter(|cluster| cluster.is_raft()) else { return Ok(()) };
     let mut check = lock(&peer.service.leader_check);
     let now = Instant::now();
+    // Store this for `doubt`, which calls this function for connections that are still being opened.
     check.silence = Some(silence);
 
     let since_last_check = check.began.map_or(Duration::MAX, |began| now - began);
@@ -44,6 +51,9 @@ pub(super) fn confirm(peer: &Peer, silence: Duration) -> Result<(), ApiError> {
 
 /// Asks a majority to confirm that this server leads, and records the result in the service's `leader_check`.
 async fn ask_majority(cluster: Arc<Cluster>, service: Arc<ServiceHost>, timeout: Duration) {
+    // `read_index` succeeds only if a majority confirms the leader, so the index itself isn't needed. It also
+    // succeeds if another server is that leader, so check this server's role too. A service that isn't
+    // replicated has no status.
     let read = tokio::time::timeout(timeout, cluster.read_index(&service.name)).await;
     let leads = cluster.status(&service.name).is_none_or(|status| status.role == Role::Leader);
     let mut check = lock(&service.leader_check);
@@ -53,8 +63,9 @@ async fn ask_majority(cluster: Arc<Cluster>, service: Arc<ServiceHost>, timeout:
     }
 }
 
-/// Waits until this server may no longer lead, and returns the error from [`confirm`]. A client that resumes
-/// a session must not spend its grace period waiting for such a server.
+/// Calls [`confirm`] periodically until it fails, and returns its error. The caller races this against
+/// opening a session's connection, so that the client doesn't spend its grace period waiting for a server
+/// that may no longer lead.
 pub(super) async fn doubt(peer: &Peer) -> ApiError {
     // Use the `silence` of the connection that last called `confirm`. If none has, wait forever.
     let Some(silence) = lock(&peer.service.leader_check).silence else { return std::future::pending().await };
