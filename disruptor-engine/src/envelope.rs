@@ -11,6 +11,9 @@
 //! Flag 128 has no field: it is [`Message::json`]. Numbers are little-endian. In an event with an id, 16
 //! reserved values of `version` encode a [`Mark`] instead of a version. The field `correlation` also holds
 //! the event's [attributes](crate::attributes).
+//!
+//! A *timer* is a stored event with a `due` time. Consumers don't receive it. At that time, the stream
+//! publishes the event itself.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -132,7 +135,8 @@ impl<'a> Message<'a> {
         Self { is_json: true, ..self }
     }
 
-    /// Returns a hash of the publisher's fields and payload, without the id and the time. It is never stored.
+    /// Returns a hash that shows whether a retry has the same content as the original message. It covers the
+    /// payload, key, kind, correlation id, causation and attributes. It is never stored.
     pub(crate) fn digest(&self) -> u64 {
         // Leave out the attributes if the only one is the content type. Earlier releases didn't store that,
         // and a request that is retried after an upgrade must still match its events.
@@ -150,13 +154,15 @@ impl<'a> Message<'a> {
         digest
     }
 
-    /// Returns the metadata of the event's idempotency key, if it has one. Such an event has an id, and
-    /// stores the metadata as a reserved value of `version`.
+    /// Returns the message's `Mark`, if it was published with an idempotency key. A mark says how to parse
+    /// the id, and whether more events follow under that key. It is stored as a reserved value of `version`,
+    /// and counts only in a message with an id.
     fn mark(&self) -> Option<Mark> {
         if self.id.is_some() { Mark::from_version(self.version?) } else { None }
     }
 
-    /// Removes a version that has one of the values reserved for a `Mark`, if the message has an id.
+    /// Clears `version` if it would be read as a `Mark`, the metadata of an idempotency key. That is so if
+    /// the message has an id, and the version is one of the reserved values.
     pub(crate) fn without_mark(self) -> Self {
         if self.mark().is_some() { Self { version: None, ..self } } else { self }
     }
@@ -284,7 +290,9 @@ impl<'a> Event<'a> {
         let (head, rest) = stored.split_at_checked(PLAIN_BYTES)?;
         let (format_version, flags) = (head[0], head[1]);
         let payload = match (format_version, flags) {
-            // Two shortcuts: for an event without optional fields, and for one with only its own version.
+            // Two shortcuts that avoid parsing: an event without optional fields, and one whose only field is
+            // the payload's version. `VERSION` is the envelope's format, and `EVENT_VERSION` is that field's
+            // flag.
             (VERSION, 0) | (VERSION, JSON) => rest,
             (VERSION, EVENT_VERSION) => rest.get(size_of::<u32>()..)?,
             _ => Fields(stored).message()?.payload,
@@ -310,6 +318,7 @@ impl<'a> Event<'a> {
     #[must_use]
     #[inline]
     pub fn has_fields(&self) -> bool {
+        // Byte 1 has the flags. Each flag except `JSON` stands for a field.
         self.stored[1] & !JSON != 0
     }
 
@@ -323,6 +332,8 @@ impl<'a> Event<'a> {
     #[must_use]
     #[inline]
     pub fn time_nanos(&self) -> u64 {
+        // The time follows two bytes: the format's version, and the flags. `decode` has checked the length,
+        // so the 0 is never used.
         self.stored[2..].first_chunk().map_or(0, |time| u64::from_le_bytes(*time))
     }
 
@@ -388,6 +399,7 @@ impl<'a> Event<'a> {
     pub fn only_version(&self) -> Option<u32> {
         let first_field = self.stored[PLAIN_BYTES..].first_chunk()?;
         let flags = self.stored[1];
+        // The flag `JSON` gives `None` too, although it has no field.
         if flags != EVENT_VERSION {
             return None;
         }
@@ -409,6 +421,7 @@ impl<'a> Event<'a> {
     /// Returns the names and values of the [attributes](Message::attributes), in the order in which they were
     /// added.
     pub fn attributes(&self) -> impl Iterator<Item = (&'a str, &'a str)> + use<'a> {
+        // The attributes are stored in the field of the correlation id.
         let encoded = self.message_with(CORRELATION).and_then(|message| message.attributes);
         encoded.into_iter().flat_map(attributes::pairs)
     }
@@ -466,7 +479,8 @@ impl<'a> Event<'a> {
         stored.get(1).is_some_and(|flags| flags & DUE != 0)
     }
 
-    /// Whether a stored event is a timer or has an id, so that a standby has to remember it.
+    /// Whether a stored event is a timer or has an id. A standby has to remember such events, so that it can
+    /// fire the timers and recognise repeated ids once it leads.
     pub(crate) fn is_timer_or_has_id(stored: &[u8]) -> bool {
         stored.get(1).is_some_and(|flags| flags & (DUE | ID) != 0)
     }
@@ -480,12 +494,15 @@ impl<'a> Event<'a> {
     /// Returns the event as a message, which you can change and publish again.
     pub fn message(&self) -> Message<'a> {
         let message = Fields(self.stored).message().expect("`decode` has checked it");
+        // Take the payload and `is_json` from `self`, because `with_payload` or `with_json` may have replaced
+        // the stored ones. A mark belongs to the event's idempotency key, and must not appear as its version.
         Message { payload: self.payload, is_json: self.is_json, ..message }.without_mark()
     }
 
     /// Returns the idempotency key with which the event was published, or `None` if the event has only a
     /// plain message id.
     pub(crate) fn idempotency_key(&self) -> Option<IdempotencyKey<'a>> {
+        // `self.message()` won't do, because it removes the mark, which says how to parse the id.
         let message = Fields(self.stored).message()?;
         IdempotencyKey::of_stored(message.id?, message.mark()?)
     }
@@ -536,6 +553,7 @@ fn check_length(field: &'static str, text: Option<&str>) -> Result<(), PublishEr
     Ok(())
 }
 
+/// Appends a text's length and bytes, or nothing for `None`. The text must have passed `check_length`.
 #[inline(always)]
 fn put_text(into: &mut Vec<u8>, text: Option<&str>) {
     if let Some(text) = text {

@@ -1,7 +1,8 @@
 //! Idempotency keys: one key for all events of a request.
 //!
-//! The events get the ids `KEY`, `KEY/1`, `KEY/2`, …. In part 3, for example, they get `KEY-3`, `KEY-3/1`, ….
-//! Another key could produce the same string, so each event also has a [`Mark`]. The mark says how to parse
+//! The events get the ids `KEY`, `KEY/1`, `KEY/2`, …. Several requests can share a key as numbered *parts*.
+//! The events of part 3, for example, get `KEY-3`, `KEY-3/1`, …. An id alone is ambiguous, since `a/1` could
+//! also be the first event of the key `a/1`. So each event also has a [`Mark`]. The mark says how to parse
 //! the id, and whether more events follow under the same key.
 
 use std::fmt::Write;
@@ -70,8 +71,9 @@ impl<'a> IdempotencyKey<'a> {
         Self { next, ..self }
     }
 
-    /// Returns the key of the event with this index, in a call with `events` events. Only the last event
-    /// keeps the call's `next`, because another event follows each of the others.
+    /// Returns the key for one event. `self` is the key for `events` events that are published together, and
+    /// `index` says which of them. Only the last event keeps `self.next`, because another event follows each
+    /// of the others.
     pub(crate) fn of_event(self, index: usize, events: usize) -> Self {
         let next = if index + 1 < events { Next::Event } else { self.next };
         Self { first: self.first.saturating_add(index as u32), next, ..self }
@@ -81,7 +83,8 @@ impl<'a> IdempotencyKey<'a> {
         Position { part: self.part.unwrap_or(0), index: self.first }
     }
 
-    /// Returns the id of the first event. `buffer` is for ids that aren't just the key.
+    /// Returns the id of the event with the index `self.first`: `KEY`, `KEY/INDEX`, `KEY-PART` or
+    /// `KEY-PART/INDEX`. An index of 0 is left out. An id that isn't just the key is built in `buffer`.
     pub(crate) fn id<'b>(self, buffer: &'b mut String) -> &'b str
     where
         'a: 'b,
@@ -101,8 +104,8 @@ impl<'a> IdempotencyKey<'a> {
         buffer
     }
 
-    /// Returns the bits that are stored with the first event: whether its id has a part and an index, and
-    /// what follows the event.
+    /// Returns the bits that are stored with the event with the index `self.first`: whether its id has a part
+    /// and an index, and what follows the event.
     pub(crate) fn mark(self) -> Mark {
         let has_part = if self.part.is_some() { HAS_PART } else { 0 };
         let has_index = if self.first > 0 { HAS_INDEX } else { 0 };
@@ -150,6 +153,7 @@ const HAS_INDEX: u32 = 4;
 impl Mark {
     /// Returns the mark that an envelope's `version` encodes, or `None` for an ordinary version.
     pub(crate) fn from_version(version: u32) -> Option<Self> {
+        // A mark is `MARKS` with any value in its lowest four bits.
         (version & !0xF == MARKS).then_some(Self(version))
     }
 

@@ -84,6 +84,7 @@ impl Builder {
 
     /// Like [`run`](Self::run), but calls `started` once no step of the start can fail any more.
     pub(crate) fn run_with(self, started: impl FnOnce(&Server) + Send) -> Result<(), Error> {
+        // Catch SIGHUP before the start, which can take seconds. The signal would otherwise end the process.
         let hang_ups = HangUps::catch().map_err(Error::Start)?;
         let server = self.start()?;
         outside_runtime(|| server.run_until_signal(hang_ups, started))
@@ -147,13 +148,16 @@ impl Server {
     fn reload_settings(&self) -> Result<Config, Error> {
         let Running { app, builder, .. } = self.running();
         let (config, kinds) = read_config(builder)?;
+        // Without tokens, anyone who can reach the address would have access. Only loopback allows that.
         if !self.address.ip().is_loopback() && config.server.tokens.is_empty() {
             return Err(Error::Open { address: self.address.to_string() });
         }
         let acceptor = tls::acceptor(config.server.tls.as_ref())?;
+        // Nothing below can fail, so the settings are never applied in part.
         let policy = Policy::new(&config.server, &config.options, &builder.data);
         memory::set_limit(&app.memory, config.options.memory);
         app.observer.scrubs.configure(config.options.scrub);
+        // `kinds` has the kinds of stages, and their permissions, for pipelines that are created from now on.
         app.pipelines.set_kinds(kinds);
         app.reload(policy, acceptor);
         Ok(config)
@@ -179,11 +183,13 @@ impl Server {
         outside_runtime(|| self.run_until_signal(hang_ups, |_| ()))
     }
 
+    /// Calls `started`, and serves until SIGINT or SIGTERM. Then stops the server. Each SIGHUP reloads the
+    /// configuration, including one that `hang_ups` has caught earlier.
     fn run_until_signal(self, hang_ups: HangUps, started: impl FnOnce(&Self)) -> Result<(), Error> {
         let limit = self.running().builder.stop_within;
         let signals = Signals::listen(limit, hang_ups).map_err(Error::Start)?;
-        // Announce the start only now. Otherwise the first clients could use up the file descriptors that
-        // `Signals::listen` needs.
+        // Announce the start, to the caller and to systemd, only after `Signals::listen`. Otherwise the first
+        // clients could use up the file descriptors that it needs.
         started(&self);
         notify(NotifyState::Ready);
         while signals.wait() == Request::Reload {
@@ -217,6 +223,7 @@ impl Server {
 impl Drop for Server {
     fn drop(&mut self) {
         if let Some(running) = self.running.take() {
+            // This drops the server's runtime, and tokio panics if that happens inside another runtime.
             outside_runtime(|| drop(running));
         }
     }
@@ -227,23 +234,26 @@ impl Running {
     fn stop(self, limit: Duration) -> Result<(), Error> {
         let deadline = Instant::now() + limit;
         let Self { opener, watch, runtime, app, connections, traces, .. } = self;
+        // End the event streams, and make each connection close after its current request.
         app.stop();
+        // Stop the monitoring threads, and save the metrics that they have recorded for the charts.
         drop(watch);
         app.observer.save_history();
         let have_requests_ended =
             runtime.block_on(async { tokio::time::timeout(limit, connections).await.is_ok() });
-        // Stop the background opening only now, because requests in flight may have been waiting for all
-        // pipelines to open.
+        // `opener` opens pipelines in the background. Stop it only now, because requests in flight may have
+        // been waiting for all pipelines to open.
         drop(opener);
         let left = || deadline.saturating_duration_since(Instant::now());
         // Other servers take over the pipelines that this server leads.
         let mut busy = app.cluster.as_ref().map_or_else(Vec::new, |cluster| cluster.stop(left()));
-        // Stopping writes a snapshot, so the next start needs no replay. The cluster has already detached the
-        // replicated services.
+        // Stop the services. Each writes a snapshot, so that its next start needs no replay. This concerns
+        // only local services, because `cluster.stop` has already detached the replicated ones.
         for service in app.pipelines.kinds().services.all() {
             service.backend.stop();
         }
         busy.extend(app.pipelines.close(left()));
+        // This sends the last spans.
         drop(traces);
         runtime.shutdown_background();
         if !busy.is_empty() {

@@ -1,4 +1,7 @@
 //! Runs a node with a real socket, thread and clock.
+//!
+//! A `Node` is the gossip protocol's state, and does no I/O. A *seed* is a configured address at which the
+//! node looks for its cluster. A *revision* is a counter that rises with each change.
 
 use std::collections::HashMap;
 use std::io;
@@ -20,6 +23,7 @@ const MAX_SLEEP: Duration = Duration::from_millis(100);
 
 /// A member's state, and when this node first saw it.
 struct Seen {
+    /// A random number that identifies the member's process, so a restart changes it.
     session: u64,
     state: State,
     since: SystemTime,
@@ -68,6 +72,7 @@ impl Inner {
     /// of another node's list.
     fn observe_pipelines(&mut self) -> bool {
         let before = (self.own_revision, self.copies_revision);
+        // `services` is this node's list of pipelines, and `last` is the number of its last change.
         self.own_revision = self.node.services().last();
         self.copies_revision = self.node.copies().revision();
         before != (self.own_revision, self.copies_revision)
@@ -95,6 +100,8 @@ impl Inner {
                 changed = true;
             }
         }
+        // `seen` now has every current node. Any further entries are for nodes that the protocol has
+        // forgotten.
         let has_forgotten_nodes = count < self.seen.len();
         if has_forgotten_nodes {
             let known: Vec<u64> = self.node.others().map(|(node, _)| node.key).collect();
@@ -104,6 +111,7 @@ impl Inner {
         changed
     }
 
+    /// Returns all members, including this node, sorted by name.
     pub(super) fn members(&self) -> Members {
         let mut list = Vec::with_capacity(self.seen.len() + 1);
         let own = self.node.identity();
@@ -119,6 +127,7 @@ impl Inner {
             pipelines: Arc::clone(services.pipelines()),
         });
         for (node, state) in self.node.others() {
+            // This node's copy of the other node's details and pipelines. It is missing until it is fetched.
             let copy = self.node.copies().get(node.session);
             list.push(Member {
                 name: node.name.to_string(),
@@ -134,7 +143,8 @@ impl Inner {
         Members { revision: self.revision, list }
     }
 
-    /// Returns the node's outgoing packets, sealed.
+    /// Takes the node's outgoing packets, and returns them as datagrams, which are encrypted if the node has
+    /// a secret. A packet that must not be sent, or can't be encrypted, is dropped and counted as unsent.
     fn take_datagrams(&mut self) -> Vec<(SocketAddr, Vec<u8>)> {
         let mut datagrams = Vec::new();
         for (address, packet) in self.node.take_outgoing() {
@@ -184,6 +194,8 @@ impl Shared {
         let now = inner.clock.advance(Instant::now());
         let result = action(&mut inner, now);
         let datagrams = inner.take_datagrams();
+        // Threads wait for a change of the members, for the result of a join, or for the stop. `observe` must
+        // always run, because it also records the changes.
         let wake = inner.observe() || inner.node.has_results() || inner.stopped;
         drop(inner);
         if wake {
@@ -219,8 +231,10 @@ impl Shared {
 
     /// Receives packets and runs the node's timers until it is stopped.
     pub(super) fn run(&self) {
+        // This holds any packet, since the setting `packet_size` is at most 1,400 bytes.
         let mut buffer = [0; 2_048];
         while let Some(until_next_timer) = self.run_timers() {
+            // Wait at least 1 ms, because a socket rejects a read timeout of zero.
             self.receive(&mut buffer, until_next_timer.clamp(Duration::from_millis(1), MAX_SLEEP));
         }
     }
@@ -240,7 +254,8 @@ impl Shared {
             Ok((length, source)) => self.take(&buffer[..length], source),
             // Nothing has arrived.
             Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) => {}
-            // Some operating systems report here that an earlier packet was undeliverable.
+            // Some operating systems report here that an earlier packet was undeliverable. Ignore the error,
+            // but pause, so that a lasting one causes no busy loop.
             Err(_) => std::thread::sleep(Duration::from_millis(1)),
         }
     }

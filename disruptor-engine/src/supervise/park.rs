@@ -1,4 +1,9 @@
 //! Lets a supervisor give up its thread while its stream is idle.
+//!
+//! To *park* is to return `Poll::Pending` from `run_until_idle`, after arranging for a waker to be woken when
+//! there may be work. It doesn't block the thread, as `thread::park` does. Two things can be idle:
+//! `Step::Idle` means that this supervisor has nothing to do, while an idle stream has been unused for so
+//! long that it has dropped its queue and its threads.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
@@ -56,6 +61,7 @@ impl<T: Task> Supervisor<T> {
     /// stream.
     pub fn run_until_idle(&mut self, parking: &mut Parking, waker: &Waker) -> Poll<()> {
         let Some(policy) = self.consumer.core.options.idle_policy().cloned() else {
+            // The stream never becomes idle, so the supervisor keeps its thread to the end.
             self.run();
             return Poll::Ready(());
         };
@@ -71,16 +77,19 @@ impl<T: Task> Supervisor<T> {
                 Step::Busy => continue,
                 Step::Done => return Poll::Ready(()),
                 Step::Idle(deadline) => {
+                    // Ask the stream to keep new batches in memory, if the task can take events.
                     self.go_live();
                     Wait { step, deadline }
                 }
                 Step::Backoff(until) => Wait { step, deadline: Some(until) },
             };
-            // Keep the thread for as long as the stream is active.
+            // Wait on this thread for as long as the stream is active. If the wait ends before the stream is
+            // idle, take the next step.
             if self.wait_for_idle_stream(wait) != Some(Ending::StreamIsIdle) {
                 continue;
             }
-            // The stream is idle. Wait here until `parks_at`, and then park, unless the wait is over.
+            // The stream is idle. Keep waiting on this thread until `parks_at`, and then park. If the wait
+            // has ended by then, `try_park` returns false, and the loop takes the next step.
             let parks_at = self.parks_at(parking, &policy).max(keeps_thread_until);
             self.wait_on_thread(wait, parks_at);
             if self.try_park(wait, parking, &policy, waker) {
@@ -89,7 +98,8 @@ impl<T: Task> Supervisor<T> {
         }
     }
 
-    /// Whether the wait is over, regardless of its deadline. Work doesn't end a backoff, but a stop does.
+    /// Whether something other than its deadline has ended the wait. A backoff ends early only for a stop. An
+    /// idle wait also ends when there is work.
     fn is_interrupted(&self, wait: Wait) -> bool {
         if matches!(wait.step, Step::Backoff(_)) { self.stopper.is_stopped() } else { self.has_work() }
     }
@@ -123,7 +133,8 @@ impl<T: Task> Supervisor<T> {
         if self.is_interrupted(wait) || wait.has_expired() {
             return false;
         }
-        // Save the unfinished wait, so that `run_until_idle` goes on with it even if parking fails below.
+        // Save the unfinished wait, so that `run_until_idle` goes on with it, whether or not parking succeeds
+        // below. Otherwise it would take the next step at once, and cut a backoff short.
         parking.step = Some(wait.step);
         if !self.consumer.core.is_idle() {
             return false;
@@ -134,13 +145,16 @@ impl<T: Task> Supervisor<T> {
             return false;
         }
         let alarm = wait.deadline.map(|deadline| policy.wake_at(deadline, waker.clone()));
+        // Keep both until the supervisor runs again, because dropping them cancels the wake-ups.
         parking.wake_ups = Some((listener, alarm));
+        // Close the consumer's files, and free the events that it has finished reading.
         self.consumer.release();
         true
     }
 
-    /// Returns the time at which the supervisor may park. A supervisor with a backlog keeps its thread until
-    /// it has made no progress for a while, because the next event or retry may be imminent.
+    /// Returns the time at which the supervisor may park. That is now if it has handled all committed events.
+    /// Otherwise it keeps its thread until its position hasn't moved for a while, because the next event or
+    /// retry may be imminent. `parking.moved` remembers since when the position has stood still.
     fn parks_at(&self, parking: &mut Parking, policy: &IdlePolicy) -> Instant {
         let now = Instant::now();
         let position = self.handled.position;

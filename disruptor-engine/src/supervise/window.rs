@@ -1,7 +1,12 @@
 //! Runs a task that works on several events at a time and finishes them in any order.
 //!
-//! The window has one slot for each event between the position and the consumer's next sequence. The position
-//! moves only past the finished events at the front, so it never passes an unfinished event.
+//! The *window* is the events between the position and the consumer's next sequence. It has one *slot* for
+//! each of them, which says what has happened to the event, and is unrelated to a ring's slots. The task
+//! sends a *report* when it has finished an event, or when an attempt has failed. The position moves only
+//! past the finished events at the front, so it never passes an unfinished event.
+//!
+//! There are no batches here. `self.batch` is only set so that a failure rewinds the consumer to the right
+//! event: the one at which `self.batch` begins.
 
 use std::ops::Range;
 use std::time::Instant;
@@ -17,19 +22,21 @@ use crate::error::ConsumeError;
 use crate::registry::Outcome;
 
 impl<T: Task> Supervisor<T> {
-    /// Passes new events to the task, and moves the position past finished events. Returns true if the next
-    /// step should follow at once.
+    /// Passes new events to the task until the window has `max_events`, and moves the position past finished
+    /// events. Returns true if the next step should follow at once.
     pub(super) fn slide_window(&mut self, max_events: usize, now: Instant) -> Result<bool, Failure> {
         let old_events = self.events_in_window();
         self.progress.begin_batch(now);
-        // `fill_window` fails if an event can't be read. Poll first, so that earlier events still finish.
+        // Poll the task twice. The first poll lets earlier events finish even if `fill_window` then fails to
+        // read an event. The second makes the task start its work on the new events.
         let mut has_reports = self.poll_task()?;
         let is_deferred = self.fill_window(max_events)?;
         has_reports |= self.poll_task()?;
         self.window.is_full = self.must_await_report(max_events, is_deferred);
         self.progress.end_batch();
         if is_deferred && self.window.is_empty() {
-            // An empty window has no report to wait for, so offer the deferred event again at once.
+            // The task has declined the next event. It is normally offered again after a report, but an empty
+            // window has no report to wait for. So offer it again at once.
             return Ok(true);
         }
         Ok(has_reports || self.events_in_window() != old_events)
@@ -48,7 +55,8 @@ impl<T: Task> Supervisor<T> {
         is_deferred || self.window.slots.len() >= max_events
     }
 
-    /// Applies the task's new reports, and any that are left from before. Returns whether there were any.
+    /// Lets the task start its work on the events in the window, and applies its new reports and any that are
+    /// left from before. That may move the position. Returns whether there were any reports.
     fn poll_task(&mut self) -> Result<bool, Failure> {
         self.window.reports.extend(self.task.poll());
         let has_reports = !self.window.reports.is_empty();
@@ -60,6 +68,7 @@ impl<T: Task> Supervisor<T> {
     /// deferred an event, which means that it can't take that event yet.
     fn fill_window(&mut self, max_events: usize) -> Result<bool, Failure> {
         let window_end = self.handled.position + max_events as Sequence;
+        // One step reads at most `MAX_READ_EVENTS`, however large the window is.
         let read_end = window_end.min(self.consumer.next + MAX_READ_EVENTS);
         let is_deferred = self.add_slots_below(read_end)?;
         // A later failure must not rewind the consumer to an event that already has a slot.
@@ -91,7 +100,9 @@ impl<T: Task> Supervisor<T> {
     fn read_for_window(&mut self) -> Result<Option<Found>, Failure> {
         match self.consumer.read_next(&self.named) {
             Ok(found) => Ok(found),
-            // Skipping moves the position, so it must wait until no earlier event is unfinished.
+            // Retention has removed the events below `first`. Skipping them moves the position, so it is
+            // allowed only once the window is empty. Until then, the next arm applies: `wait` turns an error
+            // into a failure that is retried without limit.
             Err(ConsumeError::Gone { first, .. }) if self.window.is_empty() => {
                 self.expire(first)?;
                 Ok(None)
@@ -100,8 +111,9 @@ impl<T: Task> Supervisor<T> {
         }
     }
 
-    /// Returns the slot for the event that was just read. An event without an outcome is offered to the task,
-    /// and the result is `None` if the task defers it.
+    /// Returns the slot for the event that was just read. The event is offered to the task, unless `found`
+    /// says that it isn't for this consumer, or was rejected or dead-lettered earlier. Returns `None` if the
+    /// task defers the event, which means that it can't take it yet.
     #[inline]
     fn slot_for(&mut self, sequence: Sequence, found: Found) -> Result<Option<Slot>, Failure> {
         // A task with a window has no state to rebuild.
@@ -115,6 +127,7 @@ impl<T: Task> Supervisor<T> {
                 Taken::Skipped => Slot::Skipped,
                 Taken::Filtered => Slot::Filtered,
                 Taken::Rejected(reason) => {
+                    // Store the rejection, so that downstream consumers don't get the event.
                     self.consumer.reject(reason).map_err(wait)?;
                     Slot::Rejected
                 }
@@ -136,11 +149,13 @@ impl<T: Task> Supervisor<T> {
             match report {
                 Report::Handled(sequence) => self.set_slot(sequence, Slot::Passed),
                 Report::Dead(sequence, reason) => {
+                    // This writes the dead letter.
                     self.refuse(sequence, Outcome::Dead(reason.clone()))?;
                     self.progress.count_error(reason);
                     self.set_slot(sequence, Slot::Dead);
                 }
                 Report::Failed(reason) => {
+                    // The task retries the event by itself, so its slot stays unfinished.
                     self.progress.count_error(reason);
                 }
             }
@@ -153,12 +168,14 @@ impl<T: Task> Supervisor<T> {
     /// Moves the position past the finished events at the front.
     fn pass_finished(&mut self) {
         let Mark { mut position, mut counts } = self.handled;
+        // The task's status reports this number as `withheld`.
         let mut filtered_or_rejected = 0;
         while let Some(slot) = self.window.slots.front() {
             match slot {
                 Slot::Unfinished => break,
                 Slot::Passed => counts.passed += 1,
-                // The event wasn't meant for the task, so only `counts` treats it as filtered.
+                // The event wasn't meant for the task. The stored counts include it among the filtered
+                // events, but the task itself hasn't withheld it.
                 Slot::Skipped => counts.filtered += 1,
                 Slot::Filtered => {
                     counts.filtered += 1;
@@ -186,6 +203,7 @@ impl<T: Task> Supervisor<T> {
             return Ok(());
         }
         self.window.reports.extend(self.task.drain());
+        // Empty the window even if a report can't be applied. Its event is then delivered again.
         let applied = self.apply_reports();
         self.window = Window::default();
         self.consumer.next = self.handled.position;

@@ -1,4 +1,8 @@
 //! The routes for backups. `docs/reference/formats.md` describes the records and the order of the requests.
+//!
+//! A pipeline's *targets* are the pipelines whose events it causes, such as those that its stages publish to.
+//! Its *history* is an id here, not its events: the pipeline's instance, leader and epoch. The client
+//! compares that id between responses, to notice that the pipeline was replaced or its leader has changed.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -64,6 +68,7 @@ pub(super) async fn list_backup_sources(State(app): State<Shared>) -> Result<Res
         let all = targets_by_pipeline(&app, replicated);
         let services = app.pipelines.kinds().services.clone();
         let pipelines = all.into_iter().map(|(name, mut targets)| {
+            // A service's targets include the services that it sends messages to.
             targets.extend(services.get(&name).into_iter().flat_map(|host| host.backend.receivers()));
             build!(BackupSource { has_channels: services.has_channels(&name), name, targets })
         });
@@ -72,10 +77,12 @@ pub(super) async fn list_backup_sources(State(app): State<Shared>) -> Result<Res
     Ok(json(StatusCode::OK, &sources.await?))
 }
 
-/// Returns the targets of each pipeline. The caller holds the change lock.
+/// Returns the targets of each pipeline, by the pipeline's name. The caller holds the lock from
+/// `lock_changes`.
 ///
-/// The open pipelines come first. The cluster's `replicated` pipelines, and then those that have failed to
-/// open, only add the names that are still missing.
+/// The targets come from the pipeline's definition. That is taken from the open pipeline if there is one,
+/// else from `replicated`, which is the cluster's list, and else from the directory of a pipeline that has
+/// failed to open.
 fn targets_by_pipeline(
     app: &Shared,
     replicated: BTreeMap<String, Option<Definition>>,
@@ -230,12 +237,16 @@ async fn respond(app: Shared, name: &str, request: Request, export: Export) -> R
         let forwarded = leader.forward(&app, caller, Request::from_parts(head, Body::empty())).await?;
         return Ok(([(CACHE_CONTROL, "no-store")], forwarded).into_response());
     }
+    // This server may have been replaced as the leader without knowing it. On Raft, this asks the cluster.
+    // The pipeline may be reopened meanwhile, so it is looked up only afterwards.
     confirm_lead(&app, owner).await?;
     let history = history(&app, owner)?;
     let hosted = find(&app, name)?;
+    // This happens only for a service's outputs, whose stages the new leader hasn't started yet.
     if !hosted.pipeline.runs_stages() {
         return Err(ApiError::later(format!("the service `{owner}` is still taking over its outputs")));
     }
+    // A service's outputs are synced with a delay. Sync them now, so that the export includes them.
     hosted.flush().await;
     if matches!(export, Export::State) {
         // A new leader may not yet have committed all events that the previous leader acknowledged.
@@ -275,6 +286,7 @@ async fn stream_records(
     export: Export,
     memory: Reservation,
 ) -> Result<Response, ApiError> {
+    // Begin the export before responding, so that a failure to begin it becomes an HTTP error.
     let first = blocking(move || {
         let records = match export {
             Export::State => export::state(&hosted, history)?,
@@ -328,10 +340,12 @@ struct Piece {
 }
 
 impl Piece {
-    /// Reads records until they fill a piece. An error becomes the last record.
+    /// Reads records until they have `RECORD_BYTES` or more, or until they end. An error becomes a last
+    /// record of the kind `Failure`, because the response's status may have been sent already.
     fn read(mut records: Records) -> Self {
         let mut bytes = Vec::new();
         while bytes.len() < RECORD_BYTES {
+            // The first record is moved instead of copied, because it may be large.
             match records.next() {
                 Some(Ok(record)) if bytes.is_empty() => bytes = record,
                 Some(Ok(record)) => bytes.extend(record),
@@ -347,9 +361,9 @@ impl Piece {
     }
 }
 
-/// Returns `Bounds` without sequences, whose other fields identify the pipeline's history: its instance and,
-/// if it is replicated, its leader and epoch. Fails unless this server leads the pipeline and can commit
-/// events.
+/// Returns the id of the pipeline's history, as `Bounds` whose sequences aren't set. The id is the pipeline's
+/// instance, which tells it from other pipelines that have had its name. For a replicated pipeline, it also
+/// has the leader and its epoch. Fails unless this server leads the pipeline and can commit events.
 fn history(app: &Shared, name: &str) -> Result<Bounds, ApiError> {
     let instance = find_led(app, name)?.instance.map(|it| it.to_string()).unwrap_or_default();
     let mut bounds = build!(Bounds { format: FORMAT, instance });
@@ -421,6 +435,7 @@ pub(super) async fn restore_pipeline(
         }
     };
     if query.check && unpacker.definition().is_some() {
+        // `unpack` has checked the definition. If the body has none, `finish` reports that below.
         return Ok(StatusCode::NO_CONTENT.into_response());
     }
     let pipelines = Arc::clone(&app.pipelines);
@@ -433,8 +448,9 @@ pub(super) async fn restore_pipeline(
     Ok(json(StatusCode::CREATED, &details))
 }
 
-/// Passes the records of a body to an unpacker. The definition is checked before any file is written. With
-/// `query.check`, this returns as soon as the definition has passed that check.
+/// Splits a request's body into records, and passes them to a new `Unpacker`, which writes the pipeline's
+/// files to a temporary directory. The definition is checked before any file is written. With `query.check`,
+/// this returns as soon as the definition has passed that check.
 async fn unpack(
     app: &Shared,
     name: &str,
@@ -443,6 +459,7 @@ async fn unpack(
     body: &mut Body,
 ) -> Result<Unpacker, ApiError> {
     let mut unpacker = Unpacker::new(app.pipelines.directory(), name);
+    // The bytes that have arrived, but aren't a complete record yet.
     let mut buffer = Vec::new();
     while let Some(part) = memory.next_part(body, app.settings().limits.pause.0).await? {
         reserve_for_buffer(memory, buffer.len() + part.len()).await?;
@@ -463,7 +480,8 @@ async fn unpack(
     Ok(unpacker)
 }
 
-/// Grows a body's memory, if necessary, to hold the copies of the records in a buffer of this size.
+/// Grows a request's reservation of memory to `COPIES` times `buffer_bytes`, and never shrinks it. Fails if
+/// that is more than a request may have.
 async fn reserve_for_buffer(memory: &mut BodyMemory<'_>, buffer_bytes: usize) -> Result<(), ApiError> {
     let bytes = memory.bytes().max(COPIES * buffer_bytes);
     if bytes > memory.max_bytes() {
@@ -475,6 +493,7 @@ async fn reserve_for_buffer(memory: &mut BodyMemory<'_>, buffer_bytes: usize) ->
 
 /// Removes the first record from a buffer, and returns it. Returns `None` if that record is incomplete.
 fn take_record(buffer: &mut Vec<u8>) -> Option<Vec<u8>> {
+    // A record begins with a fixed number of bytes that give its whole size.
     let size = Record::size(buffer.first_chunk()?);
     if size > buffer.len() as u64 {
         return None;
@@ -511,8 +530,9 @@ fn catch_up_for_restore(app: &Shared, definition: &Definition, is_local: bool) -
     let Some(cluster) = &app.cluster else { return Ok(()) };
     let has_replica = cluster.has(&definition.name);
     if has_replica {
-        // The replica may be left over from a deleted pipeline. It would cause a wrong 409, and the client
-        // might then skip the pipeline. So fail if the list can't be read.
+        // This server's replica may belong to a pipeline that was deleted since. The restore would then
+        // wrongly get a 409 ("exists"), and the client might skip the pipeline. So fail if the list can't be
+        // read.
         cluster.catch_up(&definition.name, ACTION)?;
     } else if definition.is_replicated() && !is_local {
         // Another server may have created the pipeline. Ignore errors, because without a replica, a restore

@@ -1,4 +1,7 @@
 //! Starts and stops the threads of a pipeline's stages, and reports their status.
+//!
+//! A stage's *run* lasts from its start until its supervisor is dropped. A `Stopper` tells a run to stop, and
+//! remembers that request.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
@@ -67,7 +70,8 @@ impl Running {
 
     /// Returns a run whose start has failed.
     fn failed(name: &str, stream: &Stream, reason: String) -> Self {
-        // No consumer is running, so this stopper only records a request to stop, which ends the retries.
+        // The server retries a failed start until the stage is told to stop. It takes a stopper to record
+        // that request, and only a consumer can make one. So create a consumer just for its stopper.
         let stopped = Self::stopped(name, Some(stream.consumer(Start::Live).stopper()));
         stopped.progress.set_error(reason);
         Self { has_failed_to_start: true, ..stopped }
@@ -93,6 +97,7 @@ impl Stage {
         *running = self.spawn_or_report(stream);
     }
 
+    /// Starts the stage again if its last start has failed, and it wasn't told to stop since.
     fn retry_start(&self, stream: &Stream) {
         let mut running = lock(&self.running);
         if running.awaits_retry() {
@@ -100,6 +105,7 @@ impl Stage {
         }
     }
 
+    /// Starts a new run. If that fails, returns a stopped run that has the error, and awaits a retry.
     fn spawn_or_report(&self, stream: &Stream) -> Running {
         // The stage's status reports the failure, and the other stages keep running.
         self.spawn(stream)
@@ -112,6 +118,7 @@ impl Stage {
         let consumer = stream.named(&self.name, Start::First)?;
         let stopper = consumer.stopper();
         let progress = Arc::new(Progress::new(&self.name));
+        // The guard records which event the stage is handling if the process crashes.
         let guard = self.crashes.guard(&self.name, stream.committed());
         let recipe = self.recipe.clone();
         let view = self.view.clone();
@@ -135,8 +142,9 @@ fn stage_job(
         let Some(alive) = &mut supervisor else { return Poll::Ready(()) };
         loop {
             std::task::ready!(alive.run_until_idle(&mut parking, waker));
-            // Check the stop request again under the lock. The stage may have been started again since
-            // the supervisor returned, in which case this thread continues.
+            // The supervisor has returned, because it was told to stop or its stream has ended. But
+            // `Stage::start` may have withdrawn the stop request since. So check again, under the lock that
+            // `start` takes too, and run the supervisor again if the request is gone.
             let mut running = lock(&shared);
             let is_told_to_stop = running.stopper.as_ref().is_none_or(Stopper::is_stopped);
             if is_told_to_stop || alive.has_ended() {
@@ -156,6 +164,7 @@ fn end_run(running: &mut Running, supervisor: Option<Supervisor<Worker>>) {
 }
 
 impl Stages {
+    /// Prepares the stages of a pipeline, without starting them.
     pub(super) fn new(
         directory: &Path,
         definition: &Definition,
@@ -191,7 +200,8 @@ impl Stages {
         }
     }
 
-    /// Records why the stages that aren't running can't start yet.
+    /// Marks every stage that isn't running as having failed to start, for this reason. `retry_starts` then
+    /// tries these stages again.
     pub(super) fn fail_start(&self, stream: &Stream, reason: &str) {
         for stage in &self.stages {
             let mut running = lock(&stage.running);
@@ -240,21 +250,26 @@ impl Stages {
         Some(is_stopped)
     }
 
+    /// Returns each stage's status as its supervisor reports it, in the order of `self.stages`.
     pub(super) fn supervised(&self, stream: &Stream) -> Vec<Status> {
         let progress = |stage: &Stage| Arc::clone(&lock(&stage.running).progress);
         self.stages.iter().map(|stage| progress(stage).status(stream)).collect()
     }
 
+    /// Returns each stage's status for the API.
     pub(super) fn status(&self, stream: &Stream) -> Vec<StageStatus> {
         let statuses = self.supervised(stream);
         let consumers = stream.consumers();
+        // Sequences aren't negative here, so `unsigned_abs` only converts them to `u64`.
         let committed = stream.committed().unsigned_abs();
         let position_of = |name: &String| {
             let consumer = consumers.iter().find(|consumer| consumer.name == *name);
             consumer.map_or(0, |consumer| consumer.position.unsigned_abs())
         };
         let describe = |(stage, status): (&Stage, Status)| {
-            // The journal isn't a consumer. A stage that follows only the journal may read up to `committed`.
+            // A stage may read up to the position of its slowest upstream stage. `after` can also name the
+            // journal, which has no position. A stage that follows only the journal may read up to
+            // `committed`.
             let upstream_stages = stage.after.iter().filter(|name| *name != JOURNAL);
             let readable_end = upstream_stages.map(position_of).min().unwrap_or(committed);
             let Counts { passed, filtered, rejected, dead, expired, uncounted, .. } = status.counts;

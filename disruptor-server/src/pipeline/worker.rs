@@ -1,5 +1,10 @@
 //! Runs a stage as a task of the engine's supervisor. The task applies the upstream filters and maps, and
 //! then calls the stage's handler.
+//!
+//! A `View` is a list of filters and maps. The *crash guard* records what the stage is doing if the process
+//! crashes, and refuses work that has crashed it too often. After a crash, its methods `handle` and `perform`
+//! also write a *marker* to a file before the work, so that even a kill can be traced to that work. Its
+//! method `attribute` writes no marker, and never refuses.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -71,6 +76,8 @@ fn buffer_bytes(batch_bytes: usize) -> usize {
 }
 
 impl Worker {
+    /// Returns a supervisor that runs this stage on `consumer`. The stage's handler is created only when the
+    /// supervisor starts the task.
     pub(super) fn supervised(
         name: &str,
         recipe: Recipe,
@@ -121,6 +128,8 @@ impl Stage {
     /// again, because the stage was told to stop or the batch has no memory for the event.
     #[inline]
     fn take(&mut self, event: Event<'_>, is_replay: bool, stopper: &Stopper) -> Result<Taken, Failure> {
+        // `pass` runs the filters and maps, and keeps the result. `see` returns the event with that result as
+        // its payload.
         match self.view.pass(&event) {
             Passage::Passed => {
                 let mapped_bytes = self.view.see(event).payload().len();
@@ -150,8 +159,8 @@ impl Stage {
             correlation = event.correlation(),
         );
         let handler = self.handler.as_mut().expect(STARTED);
-        // The limits of the handler's own filters depend on the event's size as it was published, not on its
-        // size after the maps.
+        // The handler may have filters of its own, whose limits depend on the event's size as it was
+        // published. They see only the mapped event, so tell them that size.
         if self.view.has_maps() {
             for view in handler.views() {
                 view.set_published_bytes(event.payload().len());
@@ -160,7 +169,8 @@ impl Stage {
         let taken = span.in_scope(|| handler.take(&self.view.see(event)));
         self.view.free_large_result();
         if taken.is_err() && handler.has_state() {
-            // Discard the handler, because its state may be partially updated.
+            // Discard the handler, because its state may be partially updated. The supervisor then starts a
+            // new one, and restores its state.
             self.handler = None;
         } else if !span.is_disabled() {
             // The span lasts until the batch is finished.
@@ -169,8 +179,9 @@ impl Stage {
         taken
     }
 
-    /// Makes room in the batch for the handler's copy of an event. Returns false if the memory isn't
-    /// available at once. The event must then wait for the next batch.
+    /// Reserves memory for the handler's copy of an event, and counts it in `batch_bytes`. Returns false if
+    /// the memory isn't available at once. The event must then wait for the next batch. If the batch is
+    /// empty, this blocks until it has the memory for that next batch, and still returns false.
     #[inline]
     fn make_room(&mut self, event_bytes: usize, stopper: &Stopper) -> bool {
         let needed = self.batch_bytes + event_bytes + EVENT_OVERHEAD_BYTES;
@@ -187,8 +198,8 @@ impl Stage {
         false
     }
 
-    /// Reserves the memory for a batch of this size, if that is necessary. Returns false if the budget has no
-    /// room for it.
+    /// Reserves the memory for a batch of this size. Returns false if the budget has no room for it. A small
+    /// batch needs no reservation, and neither does a handler that doesn't copy events.
     #[inline]
     fn try_reserve(&mut self, batch_bytes: usize) -> bool {
         let handler = self.handler.as_mut().expect(STARTED);
@@ -222,7 +233,8 @@ impl Stage {
         }
     }
 
-    /// Releases the batch's memory after a failure, or if other stages are waiting for memory.
+    /// Releases the batch's memory after a failure, or if other stages are waiting for memory. Otherwise the
+    /// stage keeps it for its next batch.
     fn release_after_batch(&mut self, has_failed: bool) {
         // An empty batch keeps its memory, because `make_room` may have reserved it for a deferred event.
         if self.memory.bytes() == 0 || self.batch_bytes == 0 {
@@ -233,12 +245,14 @@ impl Stage {
         }
     }
 
-    /// Ends the batch, records its latency, and returns the events that the handler has refused.
+    /// Lets the handler complete the batch, and records the batch's latency. Returns the events that the
+    /// handler has rejected or dead-lettered while it completed the batch.
     fn finish(&mut self) -> Result<Vec<(Sequence, Outcome)>, Failure> {
         let handler = self.handler.as_mut().expect(STARTED);
         let finished = handler.finish().map(|()| handler.refused());
-        // A span's end time is the last time it was exited. Most of the work for an event happens in
-        // `finish`, so enter and exit each span once more.
+        // A tracing span ends at the time at which it was last exited. Most of the work for an event has
+        // happened just now, in `handler.finish`. So enter and exit each span once more, to include that
+        // work.
         for span in self.spans.drain(..) {
             span.in_scope(|| ());
         }
@@ -252,8 +266,9 @@ impl Stage {
         finished
     }
 
-    /// Returns the failure for an event on which an upstream filter or map now fails, although the event
-    /// passed under an earlier definition. A replay halts, and any other event becomes a dead letter.
+    /// Returns the failure for an event on which an upstream filter or map fails. The event has passed that
+    /// stage before, so the stage's definition has changed since. In a replay, the failure halts this stage.
+    /// Otherwise, the event becomes a dead letter.
     fn upstream_failure(
         &self,
         event: &Event<'_>,
@@ -286,6 +301,7 @@ impl Task for Worker {
             let link = Link { stopper: stopper.clone(), progress, account };
             let handler = stage.handler.insert((stage.recipe.make)(link)?);
             for view in handler.views() {
+                // The handler's own filters use this stage's memory account, and stop with the stage.
                 limit(view, &stage.memory, stopper);
             }
             *has_state = handler.has_state();
@@ -300,8 +316,9 @@ impl Task for Worker {
     fn save(&self) -> Option<Vec<u8>> {
         let handler = self.stage.handler.as_ref()?;
         if !self.has_state {
-            // The supervisor calls `save` before every batch of a stateless stage, to see whether it now has
-            // state. Such frequent work must write no crash marker, so this uses `attribute`, not `perform`.
+            // A stage that began without state may have some by now, so the supervisor calls `save` before
+            // each of its batches. That is too often to write a crash marker, so this uses `attribute`, which
+            // writes none, instead of `perform`.
             return self.guard.attribute(Activity::Save, || handler.save());
         }
         let Ok(state) = self.guard.perform(Activity::Save, &self.stopper, || Ok(handler.save())) else {
@@ -326,6 +343,7 @@ impl Task for Worker {
         stage.spans.clear();
         let handler = stage.handler.as_mut().expect(STARTED);
         handler.begin();
+        // A handler with a window works on several events at a time. Any other handler takes batches.
         Ok(handler.window().map_or_else(|| Plan::Batch(handler.batch()), Plan::Window))
     }
 
@@ -387,7 +405,8 @@ impl Task for Worker {
         if let Some(handler) = &mut self.stage.handler {
             handler.stored();
         }
-        // An idle stage shouldn't keep large buffers, and this method runs soon after its last event.
+        // Free the handler's large buffers, which an idle stage shouldn't keep. This is the place for it,
+        // because the position is stored soon after the stage's last event.
         self.stage.release();
     }
 }

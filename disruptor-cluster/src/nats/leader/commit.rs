@@ -5,6 +5,12 @@
 //! majority must have stored the term, so that no earlier leader can commit any more. A change of the voters
 //! is on the leader's disk before the next commit. Unless there are exactly two voters, the next change waits
 //! until a majority has stored it.
+//!
+//! The *log* is the replicated log in JetStream, and a *record* is one of its messages. A *term* is the time
+//! of one elected leader, and is *established* once a majority has stored it. The *checkpoint* is a replica's
+//! replication state, which it *stores* in a file to survive a restart. `checkpoint.log` is the number of the
+//! log's last record, and `checkpoint.next` is the sequence after the log's last event. The *host* is the
+//! application that uses the stream.
 
 use std::time::Duration;
 
@@ -31,7 +37,8 @@ impl Leading<'_> {
         MIN_ISOLATION.max(self.node.lease() * 2)
     }
 
-    /// Handles a standby's ack. Returns false if the ack reveals a later term.
+    /// Records a standby's ack, which says what the standby has synced. Returns false if the standby has
+    /// accepted a later term, in which case this leader must step down.
     pub(super) fn handle_ack(&mut self, ack: Ack) -> bool {
         // Ballots order the terms. Another term with the same ballot counts as later too.
         let is_of_other_term = ack.term != self.term.id;
@@ -41,9 +48,11 @@ impl Leading<'_> {
         !reveals_later_term
     }
 
-    /// Adds the divergence that an ack reports, if any, to the checkpoint.
+    /// Adds the divergence that an ack reports, if any, to the checkpoint. A divergence means that two
+    /// replicas have acknowledged different events. It stops all commits until an operator resolves it.
     fn remember_divergence(&mut self, ack: &Ack) {
-        // Earlier versions report only the sequence of a divergence.
+        // A standby of an earlier release reports only the sequence at which it differs from this leader.
+        // Build the whole divergence from that.
         let from_sequence = ack.diverges_at.map(|from| {
             let nodes = [ack.node.clone(), self.node.own_name().to_owned()];
             Divergence { nodes, from, ballot: ack.ballot }
@@ -56,6 +65,7 @@ impl Leading<'_> {
     /// Commits the events and notes that are ready, and starts serving once all events from earlier leaders
     /// are committed. Nothing is committed if replicas have diverged, or before the term is accepted.
     pub(super) async fn commit(&mut self) -> Result<(), Error> {
+        // The checkpoint has a change that must be on disk before the next commit, such as new voters.
         if self.must_store {
             self.store().await?;
         }
@@ -63,6 +73,7 @@ impl Leading<'_> {
             return Ok(());
         }
         let is_established = self.checkpoint.is_ranked();
+        // A majority must accept the term first, so that no earlier leader can commit any more.
         if !is_established {
             if !self.is_term_accepted() {
                 return Ok(());
@@ -85,7 +96,8 @@ impl Leading<'_> {
     /// Stores that this term is accepted, and announces that to the standbys.
     async fn establish_term(&mut self) -> Result<(), Error> {
         tracing::debug!(pipeline = self.node.name, epoch = self.term.ballot.epoch, "the term is established");
-        // A ranked checkpoint is what marks the term as established.
+        // `set_ranked` marks the term as established. It has that name because elections then rank this
+        // replica by this term.
         self.checkpoint.set_ranked();
         self.store().await?;
         self.beat().await;
@@ -96,10 +108,12 @@ impl Leading<'_> {
     /// leaders.
     fn may_begin_serving(&self) -> bool {
         let is_stepping_down = self.end.is_some();
+        // `basis.end` is the sequence after the last event that this replica had when it was elected.
         !self.has_begun && !is_stepping_down && self.stream.committed() >= self.term.basis.end
     }
 
-    /// Makes the stream and the host lead, and announces that.
+    /// Makes the stream accept events, tells the host that it leads, and announces that in the status and in
+    /// a heartbeat.
     async fn begin_serving(&mut self) {
         assert!(
             self.checkpoint.is_ranked() && self.checkpoint.is_leader(),
@@ -109,6 +123,7 @@ impl Leading<'_> {
         self.stream.lead();
         self.node.host.lead();
         self.publish_status();
+        // If an operator has asked to resolve a divergence in this replica's favour, that request is done.
         self.node.end_resolving();
         self.beat().await;
     }
@@ -126,7 +141,9 @@ impl Leading<'_> {
         } else {
             logged_end
         };
+        // Later records carry this flag. It tells an election that their events may have been acknowledged.
         self.has_majority = true;
+        // This advances the stream's committed sequence.
         self.source.confirm(committed_end)?;
         Ok(())
     }
@@ -139,14 +156,16 @@ impl Leading<'_> {
             self.notes.confirm(count);
             self.logged_notes = None;
         } else if self.counts_only_once_stored() && self.stored_log < record {
-            // The leader's stored checkpoint lacks the notes, so the leader doesn't count yet.
+            // The leader doesn't count towards the majority until its stored checkpoint covers `record`. So
+            // store the checkpoint now, in the background.
             self.begin_storing();
         }
     }
 
     /// Whether a majority of the voters has this record, which has reached the log.
     fn majority_has_record(&self, record: u64) -> bool {
-        // The leader has the record, but its own vote may have to wait until it has stored the checkpoint.
+        // The leader has the record. But with three or more voters, it counts only with `stored_log`, the
+        // last record in the checkpoint on its disk, because an election after a crash sees only that.
         let own_record = if self.counts_only_once_stored() { self.stored_log } else { record };
         self.voters.has_record(&self.term.voters, own_record, record)
     }
@@ -157,9 +176,10 @@ impl Leading<'_> {
         self.term.voters.len() >= MIN_QUORUM_VOTERS
     }
 
-    /// Makes the stream refuse events while no majority could store them without using a voter's
-    /// [reserve](crate::nats::room) of disk space. This applies only under `quorum`, with at least three
-    /// voters. The consumers' acks are still replicated, so that retention can make room.
+    /// Makes the stream refuse events while too many voters have full disks, and accept them again
+    /// afterwards. A disk is full if it has only its [reserve](crate::nats::room) left. Events are refused if
+    /// the voters that have room and keep up are no majority. This applies only under `quorum`, with at least
+    /// three voters. The consumers' acks are still replicated, so that retention can make room.
     pub(super) fn refuse_events_without_room(&mut self) {
         let voters = &self.term.voters;
         let is_leader_full = self.node.room.uses_reserve;
@@ -169,6 +189,7 @@ impl Leading<'_> {
         };
         if full != self.full_voters {
             self.full_voters = full;
+            // With no full voters, `full_disks` is `None`, which ends the refusal.
             self.source.refuse_events(self.full_disks());
         }
     }
@@ -211,7 +232,8 @@ impl Leading<'_> {
     /// Hands over leadership if this node's disk has failed or its host isn't ready, provided that another
     /// node can take over.
     pub(super) fn check_fitness(&mut self) {
-        // This comes first because it also updates `was_ready`.
+        // Call this before the early return, because it also updates `was_ready`, the last time at which this
+        // node was seen to be ready.
         let unreadiness = self.lasting_unreadiness();
         let is_stepping_down = self.end.is_some();
         if is_stepping_down {
@@ -222,6 +244,8 @@ impl Leading<'_> {
         let Some(successor) = self.voters.successor(self.node.lease(), Instant::now()) else { return };
         self.node.host.log(&format!("this server hands over to `{successor}`: {reason}"));
         self.withdraw_as_candidate();
+        // Step down. Pending events get up to four leases to reach the log, and this node then reopens the
+        // stream as a standby.
         self.begin_end(Some(successor), self.node.lease() * 4, Next::Open);
     }
 
@@ -229,7 +253,8 @@ impl Leading<'_> {
     /// until there is room. Otherwise, replicas with full disks would keep handing over to each other.
     fn withdraw_as_candidate(&mut self) {
         self.node.set_unfit();
-        // If the journal takes no events, assume a full disk. A node that uses its reserve isn't ready.
+        // If the journal takes no events, assume a full disk. `uses_reserve` says that the disk has only its
+        // reserve of free space left, and keeps the node from counting as ready.
         if self.stream.unavailable().is_some() {
             self.node.room.uses_reserve = true;
         }
@@ -252,7 +277,8 @@ impl Leading<'_> {
     /// Does the periodic work on the voters, which includes planning their next change.
     pub(super) fn check_voters(&mut self) {
         let now = Instant::now();
-        // While a replica runs an earlier version, groups save their whole state instead of the changes.
+        // Consumer groups normally save only the changes to their state. A replica of an earlier release
+        // ignores those, so while there is one, groups must save their whole state.
         let has_earlier_version = self.voters.has_earlier_version(&self.term.voters, self.node.lease(), now);
         self.notes.save_whole_groups(has_earlier_version);
         self.plan_voter_change(now);
@@ -262,10 +288,12 @@ impl Leading<'_> {
         }
     }
 
-    /// Schedules adding or removing a voter, if such a change is due and allowed now.
+    /// Sets `next_voters` if adding or removing a voter is due and allowed now. The leader's loop makes that
+    /// change once no record is in flight.
     fn plan_voter_change(&mut self, now: Instant) {
         self.forget_stored_voter_change();
         let is_stepping_down = self.end.is_some();
+        // `is_lost` means that a record may be lost, and that the leader has yet to read the log back.
         if self.awaits_last_voter_change() || is_stepping_down || self.is_lost {
             return;
         }
@@ -275,7 +303,8 @@ impl Leading<'_> {
         self.next_voters = due_change.filter(|voters| self.may_change_voters_to(voters));
     }
 
-    /// Forgets the record of the last voter change, if a majority has stored it.
+    /// Clears `voters_record`, the number of the record with the last change of the voters, once a majority
+    /// has stored that record. This allows the next change.
     fn forget_stored_voter_change(&mut self) {
         if let Some(record) = self.voters_record
             && self.voters.has_record(&self.term.voters, self.stored_log, record)
@@ -291,15 +320,18 @@ impl Leading<'_> {
         is_last_change_unstored && self.term.voters.len() != 2
     }
 
-    /// Whether the leader may change to these voters. Normally, a majority must have accepted its term first.
+    /// Whether the leader may make `voters` the new voters. Normally, a majority must have accepted its term
+    /// first.
     fn may_change_voters_to(&self, voters: &Roster) -> bool {
         let is_established = self.checkpoint.is_ranked();
-        // With two voters, the other one may fail before it accepts the term. This node may then remove it,
-        // since it could have won the election alone. A term that rebuilds the log gets no such exception.
+        // The exception is for two voters, if the other one fails before it accepts the term. This node may
+        // then become the only voter, since it could have won the election alone. That doesn't apply to a
+        // term that restarts the log instead of continuing it (`is_rebuild`).
         let may_continue_alone = voters.len() == 1 && !self.term.is_rebuild;
         is_established || may_continue_alone
     }
 
+    /// Sends a heartbeat with the last record that JetStream has acknowledged.
     pub(super) async fn beat(&mut self) {
         self.beat_at(self.checkpoint.mark()).await;
     }
@@ -353,11 +385,14 @@ impl Leading<'_> {
         full_disks.or(large_state)
     }
 
-    /// Publishes this replica's history, and a status with this problem. The status names this node as the
-    /// leader only while it serves.
+    /// Publishes this replica's status, with this problem, and what other replicas learn about it in an
+    /// election. The status names this node as the leader only while it serves.
     fn publish_role(&mut self, problem: Option<String>) {
         let leader = if self.is_serving { self.checkpoint.leader.as_ref() } else { None };
+        // The sequence after the last replicated event. Under `quorum`, being in the log isn't enough.
         let next = if self.node.is_quorum() { self.stream.committed() } else { self.checkpoint.next };
+        // Update the answer to other replicas' election polls. "Attached" means that the log continues this
+        // replica's events, which is always so on the leader.
         let is_attached = true;
         self.node.show(self.checkpoint, self.source.limit(), is_attached);
         self.node.publish_status(self.is_serving, |status| {

@@ -1,4 +1,8 @@
 //! How a leader sends the consumers' progress, states and notes, which wait in its backlog.
+//!
+//! The *log* is the replicated log in JetStream, and a *record* is one of its messages. The *backlog* is the
+//! leader's queue of consumer updates that it has yet to send to the log. To *gather* is to add the latest
+//! changes to that queue, from the *source*, which is the leader's reader of its own stream.
 
 use super::{Content, Leading, LoggedNotes};
 use crate::Error;
@@ -7,6 +11,8 @@ use crate::nats::record::Record;
 impl Leading<'_> {
     /// Adds the consumers' progress and saved states to the backlog.
     pub(super) fn gather(&mut self) -> Result<(), Error> {
+        // `saved` counts the notes saved so far. Read it before gathering, so that the backlog covers at
+        // least that many. `commit_gathered_notes` confirms this count once the backlog is in the log.
         self.gathered_notes = self.notes.saved();
         let size = self.record_size();
         self.backlog.gather(self.source, size, self.node.cluster.settings().keep)
@@ -16,14 +22,16 @@ impl Leading<'_> {
     pub(super) fn may_gather(&self) -> bool {
         // The progress is gathered for the last time when the closed stream has been read to its end.
         let is_stream_exhausted = self.has_all;
-        // Until the backlog is empty, the source keeps just the latest state and position of each consumer,
-        // which bounds memory use.
+        // Gather only into an empty backlog, which bounds memory use. Meanwhile, the source keeps just the
+        // latest state and position of each consumer.
         self.backlog.is_empty() && !is_stream_exhausted
     }
 
     /// Sends the backlog's next record, if it has one and a record may be sent now.
     pub(super) async fn send_backlog_record(&mut self) -> Result<(), Error> {
+        // Dead letters are read from the disk one page at a time. This queues the next page, if it is due.
         self.backlog.refill(self.source, self.record_size())?;
+        // `take` holds back an update that refers to events that haven't been sent to the log yet.
         if self.has_room()
             && let Some(update) = self.backlog.take(self.source.next_sequence())
         {
@@ -34,11 +42,12 @@ impl Leading<'_> {
         Ok(())
     }
 
-    /// Once the notes that were added to the backlog have all reached the log, tries to commit them.
+    /// Begins to commit the notes that were gathered, once the whole backlog has reached the log. They then
+    /// wait in `logged_notes` until `commit` confirms them, which under `quorum` needs the standbys' acks.
     pub(super) async fn commit_gathered_notes(&mut self) -> Result<(), Error> {
         if self.logged_notes.is_some() {
-            // Earlier notes still wait for their commit. Adding to them would postpone it for as long as new
-            // notes arrive.
+            // Earlier notes still wait for their commit, so leave `logged_notes` as it is. Moving it to a
+            // later record for each new note would postpone that commit for as long as new notes arrive.
             return Ok(());
         }
         let count = self.gathered_notes;

@@ -1,4 +1,8 @@
 //! Publishing to an in-memory engine.
+//!
+//! A slot holds only the message. Anything else about a message is a *note*, which `Notes` keeps under the
+//! message's sequence. A *sample* is a note with the time at which a message was published, from which agents
+//! measure their latency. In a busy stream, only some messages are sampled.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,6 +31,7 @@ pub(crate) struct MemoryPublisher<M: MessageType> {
     notes: Arc<Notes>,
     /// The number of messages from one sample to the next. In a slow stream, every message is sampled.
     interval: u32,
+    /// How many more messages are published before the next sample.
     until_sample: u32,
     last_sample: Duration,
 }
@@ -52,11 +57,14 @@ impl<M: MessageType> MemoryPublisher<M> {
         self.publish_messages(1, std::iter::once(message)).ok()?.map(|last| last.sequence())
     }
 
+    /// Publishes the messages in parts that fit into the ring, and returns the receipt of the last message,
+    /// or `None` if there are no messages.
     pub(crate) fn publish_batch(
         &mut self,
         messages: impl Iterator<Item = M>,
     ) -> Result<Option<Receipt>, PublishError> {
         let most = MAX_BATCH_MESSAGES.min(self.producer.ring_size());
+        // The loop below asks for more messages after the iterator has ended.
         let mut messages = messages.fuse();
         // If the number of messages is known and fits into one claim, they needn't be collected first.
         if let (least, Some(length)) = messages.size_hint()
@@ -111,13 +119,14 @@ impl<M: MessageType> MemoryPublisher<M> {
         None
     }
 
-    /// Publishes without waiting, and consumes the message only if it is published. `root` is set if the
-    /// message was caused by another message.
+    /// Publishes without waiting, and takes the message out of its `Option` only if it is published. If
+    /// another message has caused this one, `root` is the first message in that chain of causes.
     pub(crate) fn try_publish(
         &mut self,
         message: &mut Option<M>,
         root: Option<&Root<'_>>,
     ) -> Result<Receipt, PublishError> {
+        // A note can hold only a root that is a sequence. The other kind, a correlation id, is dropped.
         if let Some(Root::Sequence(root)) = root {
             return self.try_publish_noted(message, |notes, sequence| notes.add_root(sequence, *root));
         }
@@ -151,9 +160,12 @@ impl<M: MessageType> MemoryPublisher<M> {
         Ok(Receipt::in_memory(claim.publish().start))
     }
 
-    /// Publishes a control message.
+    /// Publishes a command for an agent, such as `Pause`. The command takes a sequence, so that it has a
+    /// definite place among the messages.
     pub(super) fn publish_control(&mut self, agent: &str, control: Control) -> Result<Receipt, PublishError> {
         let claim = self.producer.claim(1).map_err(|_| PublishError::Closed)?;
+        // The command is stored in a note. The slot isn't written, and the note tells agents that it holds no
+        // message.
         self.notes.add_control(claim.sequences().start, agent, control);
         Ok(Receipt::in_memory(claim.publish().start))
     }
@@ -173,6 +185,7 @@ impl<M: MessageType> MemoryPublisher<M> {
 
 impl<M: MessageType> Clone for MemoryPublisher<M> {
     fn clone(&self) -> Self {
+        // The clone begins its own schedule of samples.
         Self::new(self.producer.clone(), Arc::clone(&self.notes))
     }
 }

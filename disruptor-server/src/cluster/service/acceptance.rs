@@ -1,11 +1,13 @@
 //! Accepting a divergence makes one replica's outputs the right ones.
 //!
-//! The other replicas may keep outputs of the former build, even if they never noticed the divergence. So the
-//! log notes each acceptance, each stream of outputs records the last one that it reflects, and a replica
-//! whose record is older fetches its outputs again.
+//! The other replicas may still have outputs of the former build, even if they never noticed the divergence.
+//! So the last acceptance is stored in a note of the service's log, which is replicated. Each replica also
+//! has a file beside its outputs, with the last acceptance that these outputs reflect. A replica whose file
+//! is older than the note fetches its outputs again.
 //!
-//! The service's own decision comes first, and makes all replicas run again. The note is a second write, which
-//! a crash can prevent. So every live leader writes a missing note, and its outputs count then.
+//! An acceptance takes two writes. First the service stores its decision, which makes all replicas run again.
+//! Then the leader writes the note. A crash can come between the two, so any live leader writes the note if
+//! it is missing. That leader's outputs are then the right ones.
 
 use std::path::Path;
 use std::time::Duration;
@@ -18,7 +20,8 @@ use crate::cluster::Cluster;
 use crate::services::{Action, ServiceHost, outputs_name};
 use crate::util::log;
 
-/// Both have an [`Acceptance`] as text. Backups would omit a note whose name begins with `outputs-`.
+/// The names of the log's note, and of the file beside the outputs. Both hold an [`Acceptance`] as text. The
+/// note's name must not begin with `outputs-`, because backups omit such notes.
 const NOTE: &str = "accepted-outputs";
 const FILE: &str = "accepted";
 
@@ -35,6 +38,7 @@ impl Cluster {
         let failure = host.backend.status().failure;
         let has_diverged_there =
             failure.is_some_and(|it| it.kind == FailureKind::Diverged && it.sequence == Some(sequence));
+        // `is_available` is false if this server knows no leader of the service that accepts calls.
         let must_lead_first = has_diverged_there && !self.is_available(&host.name);
         if must_lead_first {
             // Inside `overrule`, the replica counts as ready to lead, although it has diverged.
@@ -74,6 +78,8 @@ impl Cluster {
         if !self.has(service) {
             return Ok(());
         }
+        // `note_acceptance` needs this lock, which keeps other threads from creating, changing or deleting
+        // pipelines.
         let one_at_a_time = self.pipelines.lock_changes();
         let hosted = self.pipelines.get(service).ok_or("its log isn't open")?;
         let log = hosted.pipeline.stream();
@@ -85,14 +91,18 @@ impl Cluster {
         if log.wait_for_notes(NOTE_TIMEOUT) { Ok(()) } else { Err("they don't respond".into()) }
     }
 
-    /// If a divergence was accepted and the log's note doesn't say so yet, records that this leader's outputs
-    /// are the accepted ones, in a file beside the outputs and in the note. The caller holds the change lock,
-    /// so no other thread writes the note or moves the outputs.
+    /// Records that this leader's outputs are the accepted ones, in a file beside the outputs and in the
+    /// log's note. Does nothing unless the service has accepted a divergence that the note lacks.
+    ///
+    /// The caller holds the lock from `lock_changes`, so no other thread writes the note or moves the
+    /// outputs.
     pub(super) fn note_acceptance(&self, service: &str, log: &Stream) -> Result<(), BoxError> {
+        // `end` is where the log ended at the acceptance. It identifies the acceptance.
         let Some(end) = unnoted_acceptance(log)? else { return Ok(()) };
         tracing::debug!(service, end, "this server's outputs are the accepted ones");
         let text = format!("{end} {}", self.node());
-        // The file comes first, or these outputs would be outdated themselves.
+        // Write the file before the note. Outputs whose file is older than the note count as outdated, so the
+        // other order would make this leader's own outputs outdated.
         files::replace(&self.pipelines.stream_directory(&outputs_name(service)).join(FILE), text.as_bytes())?;
         Ok(log.save_note(NOTE, text.as_bytes())?)
     }
@@ -116,10 +126,11 @@ impl Acceptance {
         Self { end: end.parse().unwrap_or(0), node: node.to_owned() }
     }
 
-    /// Whether outputs that record this acceptance are outdated by the one in the log's note.
+    /// Whether a replica's outputs are outdated. `self` is from the file beside them, and `noted` is from the
+    /// log's note.
     fn is_superseded_by(&self, noted: &Self) -> bool {
-        // A leader may fail between writing its file and its note. The next leader then notes the same
-        // acceptance, for its own outputs.
+        // The same acceptance can name two nodes. A leader may fail between writing its file and the note.
+        // The next leader then writes the note with its own name, and only its outputs are the right ones.
         let is_noted_by_other_node = self.end == noted.end && self.node != noted.node;
         self.end < noted.end || is_noted_by_other_node
     }

@@ -1,4 +1,7 @@
 //! Publishes the events of a complete body, and waits for their commit and for a stage's outcome.
+//!
+//! An `Envelope` here has what a request says besides its events, such as its query and its idempotency key.
+//! The query's parameter `until` names a stage whose outcome the request waits for.
 
 use std::time::Duration;
 
@@ -19,8 +22,9 @@ use crate::pipelines::{Claim, Hosted};
 const DEFAULT_WAIT_SECONDS: f64 = 30.0;
 const MAX_WAIT_SECONDS: f64 = 300.0;
 
-/// Publishes events, and waits until they are committed. With `until`, it also waits for that stage's
-/// outcome. `claim` and `on_logged` are as in `publish_and_commit`.
+/// Publishes events, and waits until they are committed. If the query has `until`, this also waits for what
+/// that stage does with the event. `claim` keeps other requests from using this request's idempotency key.
+/// `on_logged` is called when the connection's next request may start.
 pub(super) async fn store(
     hosted: &Hosted,
     envelope: &Envelope,
@@ -34,6 +38,7 @@ pub(super) async fn store(
         // The request has no events. Still fail if its idempotency key was used for a request that had some.
         let earlier_events = 0;
         envelope.check(hosted, events, earlier_events)?;
+        // The response then has the sequence of the pipeline's last event.
         return Ok(build!(Published { sequence: hosted.pipeline.stream().committed() - 1 }));
     };
     let mut published = build!(Published { hint: events.hint.map(str::to_owned), ..progress.to_published() });
@@ -57,13 +62,16 @@ async fn publish_and_commit(
     claim: Option<Claim<'_>>,
     on_logged: OnLogged<'_>,
 ) -> Result<(Vec<Sent>, Progress), ApiError> {
+    // The turn is the right to publish. If the pipeline has a single producer, only one request has it.
     let turn = take_turn(hosted)?;
     let mut sent = Vec::new();
+    // A chunk fills at most half of the stream's queue.
     let max_events = hosted.pipeline.stream().ring_size() / 2;
     let queued = envelope.publish(hosted, events, max_events, Place::default(), &mut sent).await;
     // The key is reserved only until the events are queued.
     drop(claim);
-    // With a single producer, the next request can't start yet: this one keeps the turn until the commit.
+    // The events have their place in the stream, so the connection's next request may start. With a single
+    // producer it must wait, because this request keeps the turn until the commit.
     if !turn.is_exclusive() {
         on_logged();
     }
@@ -86,8 +94,9 @@ async fn wait_for_outcome(
     let Ok(result) = tokio::time::timeout(timeout, outcome).await else { return Ok(None) };
     match result {
         Ok(outcome) => Ok(Some(outcome)),
-        // The pipeline has closed, but the event is stored. An error makes the client retry, and so learn the
-        // outcome. Unless the request is idempotent, that retry would store the event twice.
+        // The pipeline has closed, but the event is stored. An idempotent request gets an error, so that the
+        // client retries and learns the outcome. Any other request gets no error, because its retry would
+        // store the event twice.
         Err(error) if is_idempotent => Err(error.into()),
         Err(_) => Ok(None),
     }
@@ -128,6 +137,7 @@ async fn wait_for_commits(
 
 /// Adds to a response what the stage in `until` has done with the event.
 fn add_outcome(published: &mut Published, outcome: Outcome) {
+    // The last arm exists only because `Outcome` is `non_exhaustive`.
     let (outcome, reason) = match outcome {
         Outcome::Handled => (StageOutcome::Handled, None),
         Outcome::Rejected(reason) => (StageOutcome::Rejected, Some(reason)),

@@ -1,5 +1,9 @@
 //! The history file, which has one line of JSON per stage. The history is used only for charts, so a damaged
 //! line is skipped.
+//!
+//! The history is the metrics of the last hour and the last day. A *series* has one *point* of metrics for
+//! each *step*, which is a numbered interval of time. A *run* is a number of consecutive steps that have the
+//! same point, or that have no data.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
@@ -21,6 +25,7 @@ struct Line {
 
 #[derive(Serialize, Deserialize)]
 struct Steps {
+    /// The number of the series' last step.
     end: u64,
     /// Each run is stored as its length, followed by its point if the run has data.
     runs: Vec<Vec<f32>>,
@@ -39,9 +44,11 @@ impl Steps {
         Self { end: series.end(), runs: series.runs().map(to_numbers).collect() }
     }
 
-    /// Converts the stored runs back to a series of at most `most` points.
+    /// Converts the stored runs back to a series. If they add up to more than `most` points, the line is
+    /// damaged, and the series is empty.
     fn read(&self, most: u64) -> Series {
         let to_run = |numbers: &Vec<f32>| {
+            // A run without data has only its length.
             let point = match numbers[..] {
                 [_length, rate, backlog, p50, p99, failed] => Some(Point { rate, backlog, p50, p99, failed }),
                 _ => None,
@@ -68,6 +75,8 @@ impl History {
                 day: line.day.read(DAY_POINTS),
                 ..Track::default()
             };
+            // `now` is the step of the last sample. The file doesn't store it, so take the latest step of any
+            // line.
             history.now = history.now.max(track.hour.end());
             let tracks = history.pipelines.entry(line.pipeline).or_default();
             match line.stage {

@@ -3,6 +3,9 @@
 //! `abort`, a stack overflow and a failed allocation all raise a signal on the thread that caused them, and
 //! `exit` runs its hooks on the calling thread. So during normal operation, a stage only has to set a
 //! thread-local variable.
+//!
+//! That variable holds a `Place`, which names a stage and its event or other activity. The signal handler
+//! writes the place to the file `.running`, where the next process finds it.
 #![expect(unsafe_code, reason = "the standard library can't install a signal handler")]
 
 use std::cell::Cell;
@@ -27,7 +30,8 @@ thread_local! {
     static CURRENT: Cell<Option<(RawFd, Place)>> = const { Cell::new(None) };
 }
 
-/// While this value is alive, a fatal signal on this thread causes a `Place` to be written to a file.
+/// While this value is alive, a fatal signal on this thread causes a `Place` to be written to a file. The
+/// `PhantomData` borrows the file, and its raw pointer keeps the value on this thread.
 pub(super) struct Attribution<'a>(PhantomData<(&'a File, *const ())>);
 
 impl<'a> Attribution<'a> {
@@ -96,8 +100,8 @@ extern "C" fn record() {
 extern "C" fn on_signal(signal: c_int, info: *mut libc::siginfo_t, context: *mut c_void) {
     // SAFETY: the kernel passes a valid `siginfo_t` to a handler that was installed with `SA_SIGINFO`.
     let is_from_kill = cfg!(target_os = "linux") && unsafe { (*info).si_code } == 0;
-    // Don't blame this thread's event for a signal that was sent with `kill`, as systemd's watchdog does.
-    // Such a signal is delivered to an arbitrary thread.
+    // On Linux, the code 0 (`SI_USER`) means that the signal was sent with `kill`, as systemd's watchdog
+    // does. Such a signal is delivered to an arbitrary thread, so don't blame this thread's event for it.
     if !is_from_kill {
         record();
     }
@@ -109,6 +113,8 @@ extern "C" fn on_signal(signal: c_int, info: *mut libc::siginfo_t, context: *mut
     unsafe {
         match previous.sa_sigaction {
             libc::SIG_DFL | libc::SIG_IGN => {
+                // There was no handler to call. Restore the previous action and raise the signal again, so
+                // that it has the effect that it would have had without this handler.
                 libc::sigaction(signal, previous, ptr::null_mut());
                 libc::raise(signal);
             }

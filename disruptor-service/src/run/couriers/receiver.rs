@@ -1,4 +1,7 @@
-//! The receiver's leader logs what couriers bring. A backup can make it wait.
+//! The receiving end of a channel. A *courier* is the sending service's thread for one channel. It sends
+//! requests with messages, and the receiving service's leader writes these messages to its log.
+//!
+//! A backup can *hold* a service's channels, which keeps their entries out of the log for a moment.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -21,10 +24,11 @@ use crate::stored::source::Source;
 /// peers.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A loss of entries, or the end of a backup's hold, wakes nobody.
+/// How often a wait checks again. It must poll, because nothing wakes it when entries are lost, or when a
+/// backup's hold ends.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// How long a backup that has died holds the channels.
+/// The longest time for which a backup holds the channels. The hold then ends even if the backup has died.
 const MAX_HOLD: Duration = Duration::from_secs(2);
 
 /// Answers an encoded [`Request`].
@@ -41,7 +45,9 @@ pub(crate) fn receive<D: Declaration>(shared: &Shared<D>, request: &[u8]) -> Vec
 fn answer<D: Declaration>(shared: &Shared<D>, request: &Request<'_>) -> Answer {
     let unavailable = |error: CallError| format!("the receiver takes no messages: {error}");
     let writer = Writer::new(shared).map_err(unavailable)?;
-    // Without this wait, each attempt of the sender would log the batch again while the stages are stuck.
+    // A sender repeats a request that has timed out, and the position advances only when the stages handle
+    // the entries. So wait for those first. Otherwise each attempt would log the same messages again while
+    // the stages are stuck.
     writer.wait_for_earlier_entries(request.sender).map_err(unavailable)?;
     let entries = writer.entries_for(request)?;
     if !entries.is_empty() {
@@ -60,10 +66,13 @@ pub(super) struct Writer<'a, D: Declaration> {
 }
 
 impl<'a, D: Declaration> Writer<'a, D> {
+    /// Creates a writer for one request, whose `TIMEOUT` begins now. Fails unless this replica leads and has
+    /// replayed its log.
     pub(super) fn new(shared: &'a Shared<D>) -> Result<Self, CallError> {
         let current = lock(&shared.current);
         let live = current.run.as_ref().filter(|run| run.ports.is_live.get());
         let (Some(run), Some(streams)) = (live, &current.streams) else {
+            // `refusal` takes this lock too.
             drop(current);
             return Err(shared.refusal());
         };
@@ -92,11 +101,14 @@ impl<'a, D: Declaration> Writer<'a, D> {
         }
     }
 
-    /// Returns the entries to log for a request, but no more than the log's queue holds.
+    /// Returns the entries to log for a request, but no more than the log's queue holds. The sender learns
+    /// from the answer how many messages were taken, and sends the rest again.
     fn entries_for<'r>(&self, request: &Request<'r>) -> Result<Vec<Entry<'r>>, String> {
         let sender = request.sender;
         let mut entries = match request.action {
             Action::Deliver(ref batch) => {
+                // `inbox` is this receiver's position in the channel. A batch that doesn't begin there gives
+                // no entries.
                 batch.entries::<D>(sender, self.ports.channels.inbox(sender), self.max_input_bytes)?
             }
             // The commit of an entry that changes nothing proves that this replica still leads.
@@ -115,6 +127,8 @@ impl<'a, D: Declaration> Writer<'a, D> {
         self.wait_for(&receipt)
     }
 
+    /// Appends entries to the log, and returns the receipt of the last one. Retries while the log is busy, as
+    /// during a backup's hold.
     fn append(&self, entries: &[Entry<'_>]) -> Result<Receipt, CallError> {
         self.poll(|| match self.shared.gate.append_for_channel(entries, self.arrived) {
             Err(CallError::Busy) => None,
@@ -125,8 +139,9 @@ impl<'a, D: Declaration> Writer<'a, D> {
     /// Waits until the receipt's entry has passed the collector, the last stage. Fails if the entry is lost.
     fn wait_for(&self, receipt: &Receipt) -> Result<(), CallError> {
         self.poll(|| {
-            // Read the progress before the two checks below. Otherwise another entry could take this sequence
-            // after the checks, and be mistaken for this one.
+            // The progress shows only that some entry with this sequence was processed. The two checks below
+            // show that it was this entry. They must come after this read, or another entry could take the
+            // sequence between the checks and the read.
             let is_processed = self.shared.gate.processed() > receipt.sequence();
             // After a disk failure, another entry may have this sequence.
             if receipt.is_lost() {
@@ -143,6 +158,7 @@ impl<'a, D: Declaration> Writer<'a, D> {
     fn poll<T>(&self, mut attempt: impl FnMut() -> Option<Result<T, CallError>>) -> Result<T, CallError> {
         while !self.ports.is_stopping.get() {
             if let Some(result) = self.shared.wait(Some(Instant::now() + POLL_INTERVAL), &mut attempt) {
+                // `explain` replaces a bare `Closed` with the actual reason, such as `NotLeader`.
                 return result.map_err(|error| self.shared.explain(error));
             }
             if self.arrived.elapsed() >= TIMEOUT {
@@ -153,19 +169,22 @@ impl<'a, D: Declaration> Writer<'a, D> {
     }
 }
 
-/// Keeps the messages and the other entries of channels out of the service's log for up to `MAX_HOLD`. Waits
-/// for at most half of that time until the entries that are already in the log are processed.
+/// Begins a backup's hold: keeps all entries of channels out of the service's log for up to `MAX_HOLD`. Then
+/// waits, for at most half of that time, until the entries that are already in the log are processed.
 ///
-/// A backup must not have a message or a delivery without its cause in the other service's log. So it holds
-/// all services, and only then reads where each log ends. If the holds last, every copied message or
-/// delivery was committed before the first end was read, and so was its cause.
+/// A backup copies the logs of several services, and the copies must fit together. A message in the
+/// receiver's log needs the call that sent it in the sender's log. A *delivery*, the sender's entry that says
+/// that messages have arrived, needs these messages in the receiver's log. So the backup first holds all
+/// services, and only then reads where each log ends. If no hold expires meanwhile, every copied message or
+/// delivery was committed before the first end was read, and so was the entry that it needs.
 pub(crate) fn hold<D: Declaration>(shared: &Shared<D>, log: &Stream) {
     shared.gate.hold_channels(Some(Instant::now() + MAX_HOLD));
     let end = log.next_sequence();
     shared.wait_until(Instant::now() + MAX_HOLD / 2, || shared.gate.processed() >= end);
 }
 
-/// Returns true if the log has no entry of a channel in this range.
+/// Returns true if the log has no entry of a channel in this range. A backup checks with this that its hold
+/// has lasted.
 pub(crate) fn is_quiet(log: &impl Source, range: Range<Sequence>) -> Result<bool, Failure> {
     // The search stops at the first entry of a channel, or else at the end of the range.
     let is_past_range = |sequence: Sequence| sequence >= range.end;

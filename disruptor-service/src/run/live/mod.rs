@@ -1,5 +1,9 @@
 //! What the supervisor does for one run, between its start and its end.
 //!
+//! A *run* lasts from a recovery to a failure or a stop. It is *live* once this replica leads and has
+//! replayed its log. Its *ports* are the data that its stages share with the service's threads. A *follow-up
+//! call* is a call that an effect makes to its own service.
+//!
 //! | module | contents |
 //! |---|---|
 //! | `catch_up` | waits for the replay, and makes the run a standby or live |
@@ -135,7 +139,8 @@ impl<D: Declaration> Run<D> {
         }
     }
 
-    /// Does the work that is due. Returns how long the supervisor may sleep.
+    /// Does the work that is due: the leader's periodic work if the run is live, and otherwise the next step
+    /// of catching up with the log. Returns how long the supervisor may sleep.
     pub(super) fn take_turn(&mut self, backoff: &mut Backoff) -> Duration {
         let turn = if self.handle.ports.is_live.get() {
             self.lead(backoff).map_err(RunError::from)
@@ -143,6 +148,7 @@ impl<D: Declaration> Run<D> {
             self.catch_up()
         };
         turn.unwrap_or_else(|error| {
+            // Don't sleep, so that the supervisor ends the run at once.
             self.fail(error);
             Duration::ZERO
         })
@@ -170,6 +176,8 @@ impl<D: Declaration> Run<D> {
     /// ports. The stages record their own failures.
     fn record_failures(&self) {
         let ports = &self.handle.ports;
+        // A side run is a second run, which runs the effects for this one because an effect was stuck. If it
+        // fails, this run fails too.
         if let Some(side_run) = &self.side_run
             && side_run.has_failed()
         {
@@ -179,12 +187,14 @@ impl<D: Declaration> Run<D> {
             ports.fail(outputs::unavailable("its disk failed"));
         }
         let stopped = self.handle.monitor.failure();
-        // A stage in another process first sends its failure, and then stops the ring. So receive after the
-        // check above, or this could see the stop and miss its reason.
+        // Receive what the stages in other processes have sent, and do so only after reading `stopped`. Such
+        // a stage first sends its failure, and then stops the ring. In the other order, this could see the
+        // stop and miss its reason.
         ports.receive();
         if let Some(stopped) = stopped
             && ports.error().is_none()
         {
+            // The ring has stopped, but no stage has recorded why.
             ports.fail(self.explain(&stopped));
         }
     }
@@ -213,8 +223,11 @@ impl<D: Declaration> Run<D> {
     /// written or has failed, or until the deadline.
     fn write_snapshot(&mut self, deadline: Option<Instant>) {
         let shared = Arc::clone(&self.shared);
+        // The status reports the result: either its count of snapshots rises, or it names a problem. So note
+        // the count, and clear any earlier problem.
         let count_before = lock(&shared.current).status.snapshots;
         shared.update(|current| current.status.snapshot_problem = None);
+        // This asks the feeder, the thread that fills the ring.
         self.handle.ask(|requests| requests.snapshot = true);
         self.wait(deadline, FollowUps::Write, &|| {
             let status = &lock(&shared.current).status;
@@ -233,6 +246,7 @@ impl<D: Declaration> Run<D> {
                 self.fail(failure);
             }
             self.shared.wait_until(Instant::now() + STOP_POLL_INTERVAL, is_done);
+            // Keep track of how long each effect has made no progress, so that a stuck one is noticed.
             self.observe_effects();
         }
     }

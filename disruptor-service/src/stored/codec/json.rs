@@ -1,4 +1,8 @@
 //! JSON as a stored format.
+//!
+//! A value that was written is decoded again, to check that it reads back the same. If it doesn't, the
+//! `explain` functions build the error message. They work on a `Trace`, which lists a value's fields by their
+//! paths, such as `.orders[].limit`.
 
 use std::io::Write;
 
@@ -30,12 +34,15 @@ impl Format for Json {
         // One UTF-8 check of the whole text costs less than the one that `from_slice` makes for each string.
         match str::from_utf8(bytes) {
             Ok(text) => Ok(serde_json::from_str(text)?),
-            // Leave it to the parser to report the invalid bytes, or to skip them in a value that is ignored.
+            // The text isn't UTF-8. Let the parser decide: it reports the invalid bytes, unless they are in a
+            // value that `T` ignores.
             Err(_) => Ok(serde_json::from_slice(bytes)?),
         }
     }
 
     fn explain(written: &Trace, read: Result<&Trace, &str>) -> String {
+        // JSON stores NaN and infinity as `null`. That can make reading fail or give another value, so look
+        // for it before telling these two cases apart.
         if let Some(path) = written.paths(|field| field.has_non_finite).next() {
             let field = describe(path);
             return format!(
@@ -79,8 +86,9 @@ fn explain_error(written: &Trace, error: &str) -> String {
 /// Says how to fix the maps with numbers as keys, if the value has any and they may have caused this error.
 fn fix_for_number_keys(written: &Trace, error: &str) -> Option<String> {
     let maps: Vec<_> = written.paths(|field| field.has_number_keys).map(describe).collect();
-    // Inside `tag`, `untagged` and `flatten`, serde buffers the content, and doesn't convert buffered keys to
-    // numbers. It then fails with one of these errors.
+    // JSON stores a number key as a string, and reading normally converts it back. Inside `tag`, `untagged`
+    // and `flatten`, serde buffers the content first, and doesn't convert buffered keys. It then fails with
+    // one of these errors.
     let is_typical_error = error.starts_with("invalid type: string") || error.contains("untagged enum");
     if maps.is_empty() || !is_typical_error {
         return None;

@@ -23,15 +23,18 @@ impl Ticks {
         Self(interval)
     }
 
-    /// Returns the time that one tick stands for, if a tick is due.
+    /// If a tick is due, returns the timer's period, which the caller counts as the time that has passed.
+    /// After a late tick, that is less than the real time, so a slow server doesn't make its clients time
+    /// out.
     pub(super) fn poll(&mut self, context: &mut Context<'_>) -> Option<Duration> {
         if self.0.poll_tick(context).is_ready() { Some(self.0.period()) } else { None }
     }
 }
 
-/// A wait for something that counts its progress.
+/// Measures how long some awaited work has made no progress.
 #[derive(Default)]
 pub(super) struct Wait {
+    /// The work's counter at the last tick.
     progress: Option<u64>,
     stuck: Duration,
 }
