@@ -1,4 +1,7 @@
 //! The application's handle of a replicated stream, and the commands that it sends to the node.
+//!
+//! The *node* is what replicates the stream on this server. It runs on another thread, reads the commands
+//! from a queue, and publishes its `Status` and `Details`.
 
 use std::fmt::Debug;
 use std::sync::{Arc, Mutex};
@@ -25,7 +28,8 @@ pub struct Replication {
     _cluster: Option<Arc<dyn Debug + Send + Sync>>,
 }
 
-/// Shows whether a node's thread is blocked.
+/// Shows whether a node's thread is blocked: a status that the node hasn't renewed within `lifetime` is
+/// stale. This is neither a leader's lease nor a consumer group's.
 #[derive(Debug)]
 pub(crate) struct StatusLease {
     /// When the node last renewed its status.
@@ -45,8 +49,9 @@ pub(crate) enum Command {
     Restart(Duration),
     /// Like `Stop`, and also leave the voters.
     Leave(Duration),
-    /// Become the leader with this replica's history, regardless of the other replicas' histories. It
-    /// has the time of the request, because a node whose disk hangs may read it hours later.
+    /// Become the leader with this replica's history, regardless of the other replicas' histories. The value
+    /// is the time of the request. It lets the request expire, because a node whose disk hangs may read it
+    /// hours later.
     Resolve(tokio::time::Instant),
     /// Check the files beside the stream.
     Scrub,
@@ -71,11 +76,13 @@ impl Replication {
         (this, received, status_publisher)
     }
 
-    /// Makes the handle keep the cluster alive, which owns the runtime.
+    /// Makes the handle keep the cluster alive, because the cluster owns the runtime.
     pub(crate) fn keeping(self, cluster: Arc<dyn Debug + Send + Sync>) -> Self {
         Self { _cluster: Some(cluster), ..self }
     }
 
+    /// Runs `call` on the node's runtime, and waits for the result. Tokio forbids that inside another
+    /// runtime, so `outside_runtime` uses a separate thread in that case.
     fn block_on<T: Send>(&self, call: impl AsyncFnOnce() -> T + Send) -> T {
         outside_runtime(|| self.runtime.block_on(call()))
     }
@@ -105,6 +112,7 @@ impl Replication {
     #[must_use]
     pub fn details(&self) -> Details {
         let details = self.details.borrow().clone();
+        // A blocked node can't update its details, so correct `is_available`, which is false in that case.
         Details { is_available: self.is_available(), ..details }
     }
 
@@ -119,6 +127,8 @@ impl Replication {
     /// the replicas have [diverged](Error::Diverged). The call returns immediately, and the node keeps trying
     /// for 15 s.
     pub fn ask_to_resolve(&self) {
+        // Set the flag here, so that `is_resolving` is true as soon as this call returns. The node clears it
+        // when the attempt ends. If the command can't be queued, there is no attempt, so clear it again.
         self.details.send_modify(|details| details.is_resolving = true);
         if self.commands.try_send(Command::Resolve(tokio::time::Instant::now())).is_err() {
             self.details.send_modify(|details| details.is_resolving = false);
@@ -147,6 +157,8 @@ impl Replication {
         let mut changes = self.status.clone();
         let start = Instant::now();
         loop {
+            // Mark the status as seen before reading it, so that `changed` below waits only for a later
+            // change.
             changes.mark_unchanged();
             let status = self.status();
             let left = limit.saturating_sub(start.elapsed());
@@ -194,7 +206,7 @@ impl Replication {
     /// options. On Raft, a leader doesn't hand over, and the other nodes wait up to 5 s for its return.
     #[must_use]
     pub fn stop_for_restart(self, limit: Duration) -> bool {
-        // Only a node on NATS has a lease for its status.
+        // Only a node on NATS has a `StatusLease`, so its absence means Raft.
         let is_raft = self.lease.is_none();
         self.end(if is_raft { Command::Restart(limit) } else { Command::Stop(limit) }, limit)
     }
@@ -210,8 +222,8 @@ impl Replication {
     pub fn leave(self, limit: Duration) -> bool {
         let start = Instant::now();
         let has_stopped = self.end(Command::Leave(limit), limit);
-        // A replica that can't be removed keeps trying until `limit`, and then stops too. So only an earlier
-        // stop shows that it was removed.
+        // `has_stopped` alone doesn't prove the removal: a replica that can't be removed keeps trying until
+        // `limit`, and then stops too. Only a stop before `limit` shows that it was removed.
         has_stopped && start.elapsed() < limit
     }
 
@@ -223,6 +235,7 @@ impl Replication {
             let _ = self.commands.send(command).await;
             until_stopped(&mut status).await;
         };
+        // The node itself may work until `limit`, and needs a moment to exit after that.
         let limit = limit.saturating_add(Duration::from_secs(1));
         self.block_on(async || tokio::time::timeout(limit, ended).await.is_ok())
     }

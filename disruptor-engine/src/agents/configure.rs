@@ -30,6 +30,8 @@ impl<M: MessageType> EngineBuilder<M> {
         self.override_ring(&config);
         self.override_places(&config);
         self.stream = stream(self.stream.clone(), &config.stream);
+        // The builder has alert limits only together with a hook, which `on_alert` sets. Without a hook, the
+        // configuration's limits aren't applied.
         if let Some((limits, _)) = &mut self.alerts {
             *limits = alerts(*limits, &config.alerts);
         }
@@ -40,7 +42,8 @@ impl<M: MessageType> EngineBuilder<M> {
     /// Applies the ring's size, its wait strategy and its use of huge pages.
     fn override_ring(&mut self, config: &EngineConfig) {
         self.ring = config.ring.or(self.ring);
-        // `memory` collects the options of the in-memory ring, and `stream` has those of a durable engine.
+        // Set the wait strategy for both kinds of engine. `memory` is a list of closures that will configure
+        // the ring of an in-memory engine, and `stream` has the options of a durable engine.
         if let Some(wait) = config.wait_strategy {
             self.memory.push(Box::new(move |builder| wait.apply(builder)));
             self.stream = self.stream.clone().wait(wait);
@@ -93,6 +96,7 @@ fn check_cores(config: &EngineConfig) -> Result<(), Error> {
 /// Fails if the machine lacks one of these cores. `pointer` says where the configuration lists them.
 fn check_core_list(config: &EngineConfig, pointer: &str, cores: &[usize]) -> Result<(), Error> {
     for &core in cores {
+        // This pins no thread. The `ThreadPlace` is created only because `core` checks that the core exists.
         if let Err(error) = ThreadPlace::default().core(core) {
             return Err(config.refuse(pointer, error.to_string()).into());
         }
@@ -100,6 +104,7 @@ fn check_core_list(config: &EngineConfig, pointer: &str, cores: &[usize]) -> Res
     Ok(())
 }
 
+/// Overrides an agent's settings with those that `config` sets.
 fn apply_to_agent<M>(settings: &mut Settings<M>, config: &AgentConfig) {
     if let Some(cores) = &config.cores {
         settings.cores.clone_from(&cores.0);

@@ -85,9 +85,12 @@ use crate::{ControlError, Message, Receipt, StopError, Stream};
 #[must_use = "dropping the engine stops its agents"]
 pub struct Engine<M: MessageType> {
     backend: Backend<M>,
+    /// Shared by all publishers. It decides which of those that wait for a free slot goes first, and rejects
+    /// messages from outside the engine once the engine stops.
     lanes: Arc<Lanes>,
     /// The name of each agent, and the agents directly upstream.
     order: Vec<(String, Vec<String>)>,
+    /// One entry for each worker. An agent that isn't split into workers has one entry.
     agents: Vec<Arc<Shared>>,
     threads: Vec<JoinHandle<()>>,
     /// Dropping this stops the alert thread.
@@ -111,6 +114,7 @@ impl<M: MessageType> Backend<M> {
         TypedPublisher::new(target, Arc::clone(lanes))
     }
 
+    /// Returns a handle that computes how far each agent is behind.
     fn lags(&self) -> Lags {
         match self {
             Self::Memory(ring) => Lags::Memory(ring.monitor.clone()),
@@ -183,9 +187,11 @@ impl<M: MessageType> Engine<M> {
 
     /// Whether all agents have started, and have nothing left to handle or to publish.
     fn are_agents_done(&self) -> bool {
+        // The lag of an agent that is starting doesn't yet include the messages that it must replay.
         if self.agents.iter().any(|agent| agent.progress.is_starting()) {
             return false;
         }
+        // `message` is the one being handled, and `outbox` counts those that the agent has yet to publish.
         self.agents().into_iter().all(|agent| agent.lag == 0 && agent.message.is_none() && agent.outbox == 0)
     }
 
@@ -203,6 +209,7 @@ impl<M: MessageType> Engine<M> {
             let known = self.order.iter().map(|(name, _)| name.clone()).collect();
             return Err(ControlError::Unknown { agent: agent.to_owned(), known });
         }
+        // A drained agent has stopped until the engine restarts, so it would never get the command.
         if control == Control::Reload && self.is_agent_drained(agent) {
             return Err(ControlError::Drained { agent: agent.to_owned() });
         }
@@ -215,9 +222,11 @@ impl<M: MessageType> Engine<M> {
         }
     }
 
-    /// Whether all workers of this agent have stopped, although the engine hasn't told them to stop.
+    /// Whether all workers of this agent have stopped, although the engine hasn't told them to stop. That is
+    /// the state in which `Control::Drain` leaves them.
     fn is_agent_drained(&self, agent: &str) -> bool {
         let mut workers = self.agents.iter().filter(|worker| worker.agent == agent);
+        // `stops` is true once the engine has told the worker to stop.
         workers.all(|worker| worker.progress.state() == AgentState::Stopped && !worker.stops())
     }
 
@@ -229,7 +238,8 @@ impl<M: MessageType> Engine<M> {
         agent: &str,
         control: Control,
     ) -> Result<Receipt, ControlError> {
-        // A paused agent doesn't read the ring, so its workers are resumed directly.
+        // A paused agent doesn't read the ring, so its workers are resumed directly. `resume` ends every
+        // pause that was published before `next`, even one that the worker hasn't reached yet.
         if control == Control::Resume {
             let next = ring.monitor.published();
             for worker in self.agents.iter().filter(|worker| worker.agent == agent) {
@@ -238,7 +248,8 @@ impl<M: MessageType> Engine<M> {
             // No control message is published, so the receipt is that of the last message.
             return Ok(Receipt::in_memory(next - 1));
         }
-        // Downstream agents would receive the messages that a drained agent hasn't handled.
+        // Refuse to drain an agent that has downstream agents. They would go on to receive messages that the
+        // drained agent hasn't handled.
         if control == Control::Drain
             && let Some(later) = self.first_agent_after(agent)
         {
@@ -263,7 +274,9 @@ impl<M: MessageType> Engine<M> {
     /// Returns a [`StopError`] that lists the agents that are still busy. You can call `stop` again. If you
     /// drop the engine instead, those agents can no longer write anything.
     pub fn stop(&mut self, limit: Duration) -> Result<(), StopError> {
+        // A `limit` that overflows means no deadline.
         let deadline = Instant::now().checked_add(limit);
+        // Reject messages from outside the engine. The agents may still publish.
         self.lanes.close();
         if let Backend::Memory(ring) = &self.backend
             && !ring.drain(&self.agents, deadline)
@@ -274,6 +287,7 @@ impl<M: MessageType> Engine<M> {
         if !self.agents.iter().all(|agent| agent.wait_for_end(deadline)) {
             return Err(self.busy());
         }
+        // Dropping the sender stops the alert thread.
         self.alerts = None;
         for thread in self.threads.drain(..) {
             // Panics in an agent are caught, so the thread has exited normally.
@@ -291,11 +305,13 @@ impl<M: MessageType> Engine<M> {
         StopError { agents: busy.map(|agent| agent.name).collect() }
     }
 
+    /// Tells all agents to stop, and doesn't wait for them.
     fn tell_to_stop(&self) {
         for agent in &self.agents {
             agent.stop();
         }
         if let Backend::Memory(ring) = &self.backend {
+            // `agent.stop` doesn't wake an in-memory agent that waits for a message, so halt the ring too.
             ring.monitor.halt();
         }
     }
@@ -310,8 +326,9 @@ impl<M: MessageType> fmt::Debug for Engine<M> {
 /// Tells the agents to stop, but doesn't wait for them, because an agent may be stuck.
 impl<M: MessageType> Drop for Engine<M> {
     fn drop(&mut self) {
-        // An agent that was told to stop, but is still busy, must not write once the engine is gone. Revoking
-        // the fence makes its writes fail once the stream is closed.
+        // If an earlier call of `stop` has timed out, some agents were told to stop, but are still busy. They
+        // must not write once the engine is gone. The fence guards each write to the files of the stream's
+        // consumers, and revoking it makes those writes fail once the stream is closed.
         let has_outlived_stop =
             |agent: &Arc<Shared>| agent.stops() && agent.progress.state() != AgentState::Stopped;
         if let Backend::Durable(stream, _) = &self.backend

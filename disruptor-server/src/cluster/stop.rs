@@ -1,4 +1,7 @@
 //! Stops this server's part in the cluster, for a restart or for good.
+//!
+//! The *list* is the cluster's list of pipelines. On Raft, it is replicated like a pipeline, and has voters
+//! of its own. To *give up a vote* is to stop being a voter of a pipeline or of the list.
 
 use std::thread;
 use std::time::Duration;
@@ -38,8 +41,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Hands over all pipelines that this server leads, and stops replicating the remaining pipelines.
-    /// Returns the names of the pipelines that didn't finish in time.
+    /// Hands over all pipelines that this server leads, stops replicating the remaining pipelines, and leaves
+    /// the gossip. Returns the names of the pipelines that didn't finish in time.
     pub(crate) fn stop(&self, limit: Duration) -> Vec<String> {
         let unfinished = self.end(limit, Replication::stop);
         self.membership.leave();
@@ -49,12 +52,15 @@ impl Cluster {
     /// Like [`stop`](Self::stop), but the other servers also stop relying on this server's replicas. Returns
     /// the names of the pipelines whose replicas may still be voters.
     pub(crate) fn leave(&self, limit: Duration) -> Result<Vec<String>, Refusal> {
+        // The lock is held to the end, so a concurrent call waits for this one's outcome.
         let mut outcome = lock(&self.leave_outcome);
         // After an earlier leave, the replicas have stopped, so its outcome is final.
         if let Some(still_voting) = &*outcome {
             return Ok(still_voting.clone());
         }
         self.ensure_replicas_started()?;
+        // On Raft, this fails if the other servers couldn't continue without this one. It is the last step
+        // that can refuse the leave.
         self.backend().begin_leave()?;
         self.show_as_leaving();
         let still_voting = self.give_up_votes(limit);
@@ -69,8 +75,8 @@ impl Cluster {
     fn give_up_votes(&self, limit: Duration) -> Vec<String> {
         let Unfinished { late, stopped } = self.end(limit, Replication::leave);
         let mut still_voting = late;
-        // On NATS, a stopped replica can't give up its vote. On Raft it needn't, because the pipelines drop
-        // an absent voter once the list has dropped it.
+        // The replicas in `stopped` weren't running, so they couldn't give up their votes. On NATS, they
+        // remain voters. On Raft, a pipeline drops an absent voter by itself once the list has dropped it.
         if !self.is_raft() {
             still_voting.extend(stopped);
         }
@@ -87,17 +93,19 @@ impl Cluster {
         if self.is_raft() || !self.may_lack_replica() {
             return Ok(());
         }
-        // This reads the list, and starts the replicas that it names.
+        // `reconcile` reads the list, and starts a replica of each pipeline in it.
         let result = self.reconcile();
         if self.may_lack_replica() {
             return result;
         }
-        // An error in a pipeline that has its replica must not keep this server from leaving.
+        // All replicas exist, so ignore `result`. An error in a pipeline that has its replica must not keep
+        // this server from leaving.
         Ok(())
     }
 
     /// Whether the list of pipelines may name a pipeline of which this server has no replica.
     fn may_lack_replica(&self) -> bool {
+        // `unsettled` names the pipelines that the last `reconcile` failed to bring in line with the list.
         let failed_to_reconcile = lock(&self.state).unsettled.clone();
         match failed_to_reconcile {
             // The list hasn't been read yet, so it may name any pipeline.
@@ -120,6 +128,7 @@ impl Cluster {
     /// request to a replica that is closed.
     fn show_as_left(&self) {
         for name in self.replica_names() {
+            // The pipeline isn't open. `fail` stores the reason that requests for it get as their error.
             if self.pipelines.get(&name).is_none() {
                 self.pipelines.fail(&name, vec![Problem::new(LEFT).help(LEFT_HELP)]);
             }
@@ -127,9 +136,11 @@ impl Cluster {
         lock(&self.state).problem = Some(format!("{LEFT}; {LEFT_HELP}"));
     }
 
-    /// Ends all replications at the same time.
+    /// Marks this server as stopping, and calls `end` on all running replications in parallel. `end` is
+    /// `Replication::stop` or `Replication::leave`, and returns whether it has finished within `limit`.
     fn end(&self, limit: Duration, end: fn(Replication, Duration) -> bool) -> Unfinished {
         lock(&self.state).is_stopping = true;
+        // Write what has changed in each replica's entry of the list to this server's own copy on disk.
         self.save_records();
         let mut unfinished = Unfinished::default();
         let mut threads = Vec::new();

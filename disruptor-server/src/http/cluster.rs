@@ -40,7 +40,8 @@ fn member_state(state: membership::State) -> MemberState {
     }
 }
 
-/// Describes the cluster. A scoped token sees the servers, and only its own pipelines.
+/// Describes the cluster. A token that is scoped to some pipelines sees all servers, but only those
+/// pipelines.
 fn details(app: &App, access: &Access, cluster: &Cluster) -> ClusterDetails {
     let is_visible = |name: &str| access.allows(app, name);
     let members = cluster.membership.members();
@@ -62,6 +63,8 @@ fn details(app: &App, access: &Access, cluster: &Cluster) -> ClusterDetails {
     })
 }
 
+/// Describes the replicated pipeline `name`. `status` is that of this server's replica, so `role`, `next` and
+/// `lag` are this server's. `copies` lists each server's replica, as gossip reports it.
 fn replicated(
     cluster: &Cluster,
     members: &[membership::Member],
@@ -98,9 +101,11 @@ fn replica(member: &membership::Member, name: &str) -> Option<Replica> {
     }))
 }
 
+/// Describes a server. Its `leads`, `copies` and `lag` cover only the pipelines that the token may see.
 fn member(member: &membership::Member, is_visible: &dyn Fn(&str) -> bool) -> MemberDetails {
     let pipelines = || member.pipelines().filter(|pipeline| is_visible(&pipeline.name));
     let leads = pipelines().filter(|pipeline| pipeline.role == membership::Role::Leader);
+    // How long the server has been in its current state, such as `Alive` or `Down`.
     let since = SystemTime::now().duration_since(member.since).unwrap_or_default();
     build!(MemberDetails {
         name: member.name.clone(),
@@ -254,6 +259,7 @@ pub(super) async fn join(
 pub(super) async fn leave(State(app): State<Shared>, access: Access) -> Result<Response, ApiError> {
     let cluster = cluster(&app)?;
     let shared = Arc::clone(&cluster);
+    // `busy` lists the pipelines of which this server may still be a voter.
     let busy = blocking(move || shared.leave(HANDOVER_TIMEOUT)).await??;
     if !busy.is_empty() {
         let detail = format!("these pipelines aren't handed over yet: {}", busy.join(", "));
@@ -350,8 +356,10 @@ pub(super) async fn plan_recovery(
     let plan = blocking(move || cluster.plan_recovery(lost.as_deref())).await??;
     let mut shown = build!(RecoveryPlan { lost: plan.lost, closed: plan.has_closed });
     for survivor in plan.survivors {
+        // A survivor is a replica on a server that isn't lost. The recovery would continue from the chosen
+        // ones.
         if is_pipeline_list(&survivor.name) {
-            // Of the list's replicas, only the chosen one is shown.
+            // This is a replica of the cluster's list of pipelines. Of those, only the chosen one is shown.
             if survivor.is_chosen {
                 shown.list = Some(survivor.node);
             }

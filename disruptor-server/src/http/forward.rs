@@ -108,12 +108,13 @@ pub(super) async fn detour(app: &App, method: &Method, uri: &Uri, headers: &Head
     let cluster = app.cluster.as_ref()?;
     let (rule, name) = RULES.find(method, uri.path()).ok()?;
     let name = &*name?;
+    // `name` is the pipeline in the path. A route without one has returned `None` above.
     if !needs_leader(rule.served_by, cluster, name) {
         return None;
     }
     let service = service_in_charge(rule.served_by, app, name);
     let led_pipeline = service.as_deref().unwrap_or(name);
-    // A connection is opened with GET, but can carry calls.
+    // A WebSocket to a service is opened with GET, but it can carry calls, so it doesn't count as a read.
     let is_read = method.is_safe() && rule.served_by != ServedBy::Connection;
     let leader = match Leader::find(app, led_pipeline, headers).await {
         Ok(Some(leader)) => leader,
@@ -128,10 +129,11 @@ pub(super) async fn detour(app: &App, method: &Method, uri: &Uri, headers: &Head
     Some(Detour::Forward(leader))
 }
 
-/// Whether a route of this pipeline is for a leader now, and not for any server.
+/// Whether a route of this pipeline must be served by a leader at the moment, and not by just any server.
 fn needs_leader(served_by: ServedBy, cluster: &Cluster, pipeline: &str) -> bool {
     match served_by {
         ServedBy::Any => false,
+        // Any server serves such a route while it knows no leader that accepts events.
         ServedBy::LeaderIfAny => cluster.is_available(pipeline),
         ServedBy::Leader | ServedBy::Connection | ServedBy::Stages | ServedBy::StagesWithoutRedirect => true,
     }
@@ -148,13 +150,15 @@ fn service_in_charge(served_by: ServedBy, app: &App, pipeline: &str) -> Option<S
     }
 }
 
-/// Whether a request may be redirected to the leader, instead of being forwarded. `ServedBy` has the reasons.
+/// Whether a request may be redirected to the leader, instead of being forwarded.
 fn can_redirect(served_by: ServedBy, is_read: bool, headers: &HeaderMap) -> bool {
     match served_by {
         ServedBy::Any | ServedBy::Leader | ServedBy::LeaderIfAny => true,
         // A browser, which sends `Origin`, can't follow the redirect of a WebSocket.
         ServedBy::Connection => !headers.contains_key(ORIGIN),
+        // The routes of a pipeline's stages and consumer groups.
         ServedBy::Stages => !is_read,
+        // The routes of dead letters, which each server may number differently.
         ServedBy::StagesWithoutRedirect => false,
     }
 }
@@ -168,8 +172,10 @@ async fn wait_for_status(app: &App, cluster: &Cluster, pipeline: &str) -> Option
         match &status {
             // This server leads, or knows of a problem, so waiting is unlikely to help.
             Some(status) if status.role == Role::Leader || status.problem.is_some() => true,
+            // A standby waits until it knows a leader that accepts events.
             Some(status) => status.leader.is_some() && cluster.is_available(pipeline),
-            // The pipeline is local if it exists here. Otherwise another server may just have created it.
+            // There is no running replica. If the pipeline is open here, it isn't replicated, so there is
+            // nothing to wait for. Otherwise another server may just have created it.
             None => app.pipelines.get(pipeline).is_some(),
         }
     };
@@ -206,6 +212,7 @@ impl Leader {
         if status.role == Role::Leader {
             return Ok(None);
         }
+        // This server doesn't lead, so a status that still names it as the leader counts as no leader.
         let other_leader = status.leader.filter(|node| node != cluster.node());
         let (Some(node), Some(url)) = (other_leader, status.url) else {
             return Err(leaderless(pipeline, status.problem));
@@ -214,6 +221,7 @@ impl Leader {
         if headers.contains_key(FORWARDED_FOR) {
             return Err(misdirected(&cluster, &node, pipeline));
         }
+        // If the leader's URL has a wildcard host, such as `0.0.0.0`, use the IP address of its gossip.
         let url = reachable(&url, || {
             let members = cluster.membership.members();
             members.iter().find(|member| member.name == node).map(|member| member.address.ip())
@@ -230,6 +238,8 @@ impl Leader {
         })
     }
 
+    /// Returns a 307 response that points to the same resource on the leader. Its body has the format of an
+    /// error, for clients that don't follow redirects.
     fn redirect(&self, target: &Uri) -> Result<Response, ApiError> {
         let address = HeaderValue::try_from(self.address(target)?.to_string()).expect("a URI is a value");
         let failure =
@@ -258,8 +268,8 @@ impl Leader {
             .map_err(|detail| ApiError::later(detail).help("set `server.cluster.ca_file` to a PEM file"))?;
         let sent = pool.request(request);
         let leader = Arc::new(self);
-        // This completes when the leader is no longer worth waiting for. That ends the wait for the head, and
-        // later the body or the relay.
+        // `abandoned` completes when the leader is no longer worth waiting for, as when it has lost the
+        // leadership. That ends the wait for the response's head, and later its body or the WebSocket relay.
         let mut abandoned: BoxFuture<'static, &'static str> =
             Box::pin(Arc::clone(&leader).abandoned(Arc::clone(app)));
         let outcome = wait_for_response(sent, &node, &mut abandoned).await;
@@ -294,6 +304,7 @@ impl Leader {
         if is_upgrade {
             headers.extend(select_headers(request.headers(), &upgrade::HEADERS));
         }
+        // This server uses TLS, so don't send the client's token on to the leader unencrypted.
         let is_downgrade = app.settings().tls.is_some() && address.scheme_str() != Some("https");
         if is_downgrade && headers.contains_key(AUTHORIZATION) {
             let node = &self.node;
@@ -318,16 +329,20 @@ impl Leader {
         if wait_briefly(has_successor).await { failure.retry(Duration::ZERO) } else { failure }
     }
 
-    /// Whether the cluster runs on NATS, and the leader's heartbeats have stopped. A standby there keeps
-    /// naming a silent leader until another one is elected, which may never happen.
+    /// Whether the cluster runs on NATS, and the leader's heartbeats have stopped. On NATS, a standby's
+    /// status keeps naming a silent leader until another one is elected, which may never happen.
     fn is_silent(&self) -> bool {
         let heard_at = self.cluster.details(&self.pipeline).and_then(|details| details.leader_heard_at);
         !self.cluster.is_raft() && heard_at.is_none_or(|time| time.elapsed() >= SILENCE_TIMEOUT)
     }
 
-    /// Completes, with the reason, when the leader's response is no longer worth waiting for. A timeout
-    /// wouldn't work, because NDJSON streams may last forever. Waiting for the connection to close wouldn't
-    /// work either, because a machine that loses power doesn't close its connections.
+    /// Completes, with the reason, when the leader's response is no longer worth waiting for: this server
+    /// stops, or the leader has lost the leadership or is silent. Even then, the leader first gets up to
+    /// `DRAIN_TIMEOUT` to respond.
+    ///
+    /// This polls the cluster's status. A timeout wouldn't work, because NDJSON streams may last forever.
+    /// Waiting for the connection to close wouldn't work either, because a machine that loses power doesn't
+    /// close its connections.
     async fn abandoned(self: Arc<Self>, app: Shared) -> &'static str {
         let sent_at = Instant::now();
         let reason = loop {
@@ -358,19 +373,21 @@ impl Leader {
     /// Gives the leader up to `DRAIN_TIMEOUT` to respond to the requests that it has accepted.
     async fn wait_for_last_responses(&self) {
         let deadline = Instant::now() + DRAIN_TIMEOUT;
-        // A leader that is gone won't respond, unlike one that has handed over.
+        // Stop early if Raft has no connection to the leader. A leader that is gone won't respond, unlike one
+        // that has handed over.
         while Instant::now() < deadline && !self.cluster.has_lost(&self.node) {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
 
-/// Takes the client's connection out of a request. A pull that may wait is made to end when that connection
-/// closes.
+/// Takes the handle of the client's connection out of a request. If the request is a consumer group's pull
+/// that may wait for events, this also makes it end when the client closes that connection.
 fn take_connection(request: &mut Request<Body>) -> Option<Connection> {
     let connection = request.extensions_mut().remove::<Connection>()?;
     if is_waiting_pull(request.uri()) {
-        // Closing the connection to the leader cancels the pull, so a worker that has gone gets no events.
+        // Ending the request closes the connection to the leader, which cancels the pull there. So no events
+        // are leased to a worker that has gone.
         connection.end_when_closed();
     }
     Some(connection)
@@ -413,6 +430,8 @@ fn start_relay(
     let memory = memory.ok_or_else(|| refuse(app, "the server has no memory to relay a connection now"))?;
     let headers = select_headers(accepted.headers(), &upgrade::HEADERS);
     tokio::spawn(async move {
+        // Keep both until the relay ends. The handle makes the client's connection count as open, so that a
+        // shutdown waits for it.
         let _held = (connection, memory);
         tokio::select! {
             () = upgrade::relay(client, hyper::upgrade::on(accepted)) => {}
@@ -471,8 +490,8 @@ impl Streamed {
         }))
     }
 
-    /// Waits for the leader's next line, or for the reason why none will come. Returns `None` at the regular
-    /// end of the response.
+    /// Waits for the next chunk of the leader's body, or for the reason why none will come. The chunk is
+    /// returned as it arrives, and isn't split into lines. Returns `None` at the regular end of the response.
     async fn next_line(&mut self) -> Option<Result<Bytes, String>> {
         tokio::select! {
             biased;
@@ -517,7 +536,7 @@ fn is_certificate_error(error: &(dyn Error + 'static)) -> bool {
             rustls::Error::InvalidCertificate(_) | rustls::Error::NoCertificatesPresented
         );
     }
-    // The `source` of an I/O error skips the error that it wraps.
+    // `io::Error::source` skips the error that the I/O error wraps, so get that one with `get_ref`.
     if let Some(wrapped) = error.downcast_ref::<std::io::Error>().and_then(std::io::Error::get_ref) {
         return is_certificate_error(wrapped);
     }

@@ -13,10 +13,12 @@ use crate::util::log;
 pub(crate) struct DirectoryLock(File);
 
 impl DirectoryLock {
-    /// Creates the directory if needed, locks it, and removes what an interrupted restore has left.
+    /// Creates the directory if needed, locks it, and removes what an interrupted restore of a backup has
+    /// left.
     pub(crate) fn take(directory: &Path) -> io::Result<Self> {
         match files::create_directories(directory) {
-            // The path is a broken symlink. The next step reports the error.
+            // The path exists, but isn't a directory. For a broken symlink, `fs::metadata` below reports the
+            // error.
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
             created => created?,
         }
@@ -28,6 +30,7 @@ impl DirectoryLock {
         Ok(Self(file))
     }
 
+    /// Releases the lock. A server that stops calls this without waiting for the value to be dropped.
     pub(super) fn release(&self) {
         // Unlock explicitly. Closing the file wouldn't release the lock while a forked child has a copy of
         // the descriptor.
@@ -65,7 +68,8 @@ fn lock_if_supported(directory: &File) -> io::Result<()> {
     }
 }
 
-/// Removes what interrupted restores have left in `directory`, which is open as `file`.
+/// Removes the subdirectory in which backups are unpacked, with whatever interrupted restores have left in
+/// it. `directory` is the data directory, and `file` is its open handle.
 fn remove_unfinished_restores(directory: &Path, file: &File) {
     let restores = directory.join(UNFINISHED_RESTORES);
     if restores.exists() {

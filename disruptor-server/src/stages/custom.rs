@@ -138,11 +138,12 @@ impl fmt::Debug for Registry {
     }
 }
 
-/// The definition of a custom stage: its name in the [`Registry`].
+/// The definition of a custom stage: the name of its kind in the [`Registry`].
 pub(super) struct Custom<'a>(pub(super) &'a str);
 
 impl<'a> Kind<'a> for Custom<'a> {
     fn name(&self) -> &'static str {
+        // The key under which a pipeline's definition names a custom stage.
         "own"
     }
 
@@ -161,6 +162,7 @@ impl<'a> Kind<'a> for Custom<'a> {
     }
 
     fn build(&self, context: &Context<'_>) -> Recipe {
+        // The index can't panic, because `check` has found this kind in the registry.
         let make = Arc::clone(&context.environment.custom.0[self.0]);
         Recipe::new(move || Ok(Own(make())))
     }
@@ -182,11 +184,12 @@ impl<'a> Kind<'a> for Custom<'a> {
     }
 }
 
-/// Returns a stage that passes every event.
+/// Returns a stage that passes every event. In a dry run, it replaces the stages that have side effects.
 pub(super) fn pass_all() -> Recipe {
     Recipe::new(|| Ok(Own(Box::new(|_: &Event<'_>| Ok(Verdict::Pass)))))
 }
 
+/// Adapts a user's `Stage` to `Handler`, the trait through which the server runs every kind of stage.
 struct Own(Box<dyn Stage>);
 
 impl Handler for Own {

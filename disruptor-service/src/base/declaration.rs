@@ -26,8 +26,8 @@ pub trait Declaration: 'static {
     /// Creates the event of a slot.
     fn event() -> Self::Event;
 
-    /// Gives every field that a stage writes, except the input, its value in `initial`. A reply whose type is
-    /// `Default` gets its default value instead.
+    /// Resets each field that a stage writes, except the input, to the value that it has in `initial`. If the
+    /// reply's type implements `Default`, the reply gets its default value instead.
     fn reset(event: &mut Self::Event, initial: &Self::Event);
 
     /// Returns the input field. Panics if the field has no initial value, and no input has been decoded into
@@ -56,6 +56,8 @@ pub trait Declaration: 'static {
     #[doc(hidden)]
     #[inline]
     fn written_reply(event: &mut Self::Event) -> Option<&Self::Reply> {
+        // This default is for a reply that always has a value. The macro overrides it when it generates the
+        // event's type, whose fields are `Option`s.
         Some(Self::reply(event))
     }
 }
@@ -65,7 +67,9 @@ pub(crate) fn effect_stages<D: Declaration>() -> impl Iterator<Item = usize> {
     (0..D::STAGES.len()).filter(|stage| D::STAGES[*stage].kind == StageKind::Effect)
 }
 
-/// Returns the number of workers of a stage of the ring. The collector and `clear` follow the user's stages.
+/// Returns the number of workers of the ring's stage with this index. An index beyond `D::STAGES` is one of
+/// the built-in stages that follow the user's: the collector, or the stage of the setting `clear`. Each of
+/// those has one worker.
 pub(crate) fn workers_of<D: Declaration>(stage: usize) -> usize {
     D::STAGES.get(stage).map_or(1, |info| info.workers)
 }

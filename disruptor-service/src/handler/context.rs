@@ -1,4 +1,9 @@
 //! The context, which a stateful stage uses instead of the clock, random numbers and I/O.
+//!
+//! An *entry* is one record of the service's log, such as a call. A *scheduled call* is a timer that carries
+//! an input. When it is due, the leader writes it to the log, and it *arrives* at the stages as an entry. An
+//! entry lacks the flag `STRICT` if an earlier release wrote it, and must then replay under that release's
+//! rules.
 
 use std::any::{Any, type_name};
 use std::collections::BTreeMap;
@@ -24,7 +29,8 @@ use crate::stored::timers::{NEVER, Timers};
 /// The maximum length of an output's key. The stream's envelope sets this limit.
 const MAX_KEY_BYTES: usize = u16::MAX as usize;
 
-/// A larger message is a mistake. Far smaller ones already close their session.
+/// The maximum size of a message to a session. A larger one is a mistake, because even a far smaller one
+/// closes its session.
 const MAX_MESSAGE_BYTES: usize = 1 << 30;
 
 /// How many timers may set one another for the same instant. Later ones wait for the next entry, so that a
@@ -62,7 +68,8 @@ struct Random {
 pub(crate) enum Fault {
     /// An output or a scheduled call can't be stored.
     Unstorable(String),
-    /// The stage has done something that its former workers did differently.
+    /// The stage has called this method, whose result depends on the worker, for an entry from before its
+    /// last reshard.
     Resharded(&'static str),
     UnhandledTimer,
 }
@@ -80,17 +87,20 @@ pub(crate) struct Firing {
 /// every replica gets the same values.
 #[derive(Debug)]
 pub struct Context {
+    /// Describes the current entry.
     pub(crate) header: Header,
     /// The number of ids that this worker has created.
     pub(crate) ids: u64,
     pub(crate) timers: Timers,
-    /// The outputs of the current entry.
+    /// What the current entry has produced, as encoded `Output`s: events, messages to sessions and services,
+    /// and changes of scheduled calls.
     pub(crate) outputs: Vec<u8>,
     pub(crate) fault: Option<Fault>,
     pub(crate) firing: Option<Firing>,
-    /// The depths of the timers that were set for the instant at which their setter fired.
+    /// The `Firing::depth` of each pending timer that another timer has set for the same instant, by id.
     pub(crate) depths: BTreeMap<u64, u32>,
-    /// True if the current entry has changed the timers or emitted an output.
+    /// True if the current entry has changed the timers, added to `outputs` or caused a fault. The stage then
+    /// passes those changes on after the handler returns.
     pub(crate) has_changes: bool,
     random: Random,
     pub(crate) seed: u64,
@@ -123,6 +133,7 @@ impl Context {
             firing: None,
             depths: BTreeMap::new(),
             has_changes: false,
+            // No entry has the sequence -1, so the first random number starts from a fresh state.
             random: Random { drawn_at: -1, state: 0 },
             random_shift_nanos: 0,
             seed: XxHash64::oneshot(worker as u64, stage.id.as_bytes()),
@@ -149,7 +160,7 @@ impl Context {
     /// the inputs that only your scheduled calls, follow-up calls and other services may have.
     #[must_use]
     pub fn is_from_client(&self) -> bool {
-        // A timer fires with the header of a later entry, which isn't its cause.
+        // While a timer fires, `header` belongs to the entry that comes next, which didn't cause the timer.
         self.header.has(Header::FROM_CLIENT) && self.firing.is_none()
     }
 
@@ -159,14 +170,15 @@ impl Context {
         self.identity(|identity| identity.session)
     }
 
-    /// Reads the identity of the current entry. Returns `None` if it has none, or while a timer fires.
+    /// Calls `read` with the identity of the current entry, which is its caller and its session. Returns
+    /// `None` if the entry has no identity, or while a timer fires.
     #[inline]
     pub(crate) fn identity<T>(&self, read: impl FnOnce(&Identity) -> Option<T>) -> Option<T> {
-        // A timer fires with the header of a later entry, which isn't its cause.
+        // While a timer fires, `header` belongs to the entry that comes next, which didn't cause the timer.
         if !self.header.has(Header::IDENTIFIED) || self.firing.is_some() {
             return None;
         }
-        // In an entry with an identity, the header's field `timer` holds the identity's index instead.
+        // The header's field `timer` has two uses. In an `IDENTIFIED` entry, it is an index in `identities`.
         let index = self.header.timer;
         self.identities.read(index, read)
     }
@@ -265,7 +277,8 @@ impl Context {
     /// Returns a pseudorandom number, seeded by the entry's time and sequence. Don't use it for secrets.
     pub fn random(&mut self) -> u64 {
         self.check_workers("random");
-        // Stored logs depend on this exact algorithm, so it must never change.
+        // Each number is the hash of a counter, which starts from a new value for each entry. Stored logs
+        // depend on this exact algorithm, so it must never change.
         let sequence = self.header.sequence;
         let is_first_of_entry = self.random.drawn_at != sequence;
         let state = if is_first_of_entry { self.first_random_state() } else { self.random.state };
@@ -277,7 +290,8 @@ impl Context {
     /// exact formula.
     #[inline]
     fn first_random_state(&self) -> u64 {
-        // The shift is 0, except in a simulation.
+        // The shift is 0, except when the simulator moves all times of a log. Subtracting it gives the same
+        // random numbers as before the move.
         let time = self.header.time.wrapping_sub_signed(self.random_shift_nanos);
         XxHash64::oneshot(self.seed ^ time, &self.header.sequence.to_le_bytes())
     }
@@ -316,7 +330,7 @@ impl Context {
 
     /// Sets a timer that calls `on_timer`, in place of any timer with this id.
     fn set_timer_nanos(&mut self, id: u64, due: u64) {
-        // The timer that this one replaces may have been part of a chain.
+        // Forget the depth of the timer that this one replaces. It has one if `chain_timer` has set it.
         self.depths.remove(&id);
         let is_from_earlier_release = !self.header.has(Header::STRICT);
         if is_from_earlier_release {
@@ -325,14 +339,15 @@ impl Context {
             return;
         }
         match self.firing {
-            // The handler of the timer `setter` is running, and sets a timer that is due no later than it.
+            // The handler of the timer `setter` is running, and the new timer is due no later than `setter`.
             Some(setter) if due <= setter.due => self.chain_timer(id, setter),
             _ => self.replace_timer(id, due),
         }
     }
 
     /// Sets a timer for the same instant as `setter`, the timer whose handler is running. Such timers form a
-    /// chain. If the chain might never end, the new timer waits for a later entry instead.
+    /// chain, and all fire before the current entry. If the chain might never end, because `setter` sets
+    /// itself or the chain is too long, the new timer waits for a later entry instead.
     fn chain_timer(&mut self, id: u64, setter: Firing) {
         let might_never_end = setter.id == id || setter.depth == MAX_CHAINED_TIMERS;
         if might_never_end {
@@ -346,6 +361,7 @@ impl Context {
     /// Cancels any timer or scheduled call with this id, and sets a timer for exactly `due`.
     #[inline]
     fn replace_timer(&mut self, id: u64, due: u64) {
+        // `cancel_timer` also sets `has_changes`, and records the cancellation of a scheduled call.
         self.cancel_timer(id);
         self.timers.set(id, due, None);
     }
@@ -375,8 +391,9 @@ impl Context {
     pub fn schedule<I: Encode + 'static>(&mut self, id: u64, due: SystemTime, input: &I) {
         self.check_workers("schedule");
         let encoded = self.encode_scheduled(input);
-        // Remember the current time. If the call is already overdue, this worker's time stands still at
-        // `clock` until the call has come back through the log.
+        // A worker's time can't pass the due time of a scheduled call that hasn't arrived, and it must never
+        // go back either. So record the current time as the lower bound. If the call is already overdue, the
+        // worker's time stays at `clock` until the call arrives.
         self.timers.clock = self.header.time;
         match encoded {
             Ok(bytes) => {
@@ -392,6 +409,7 @@ impl Context {
     /// Encodes the input of a scheduled call, or returns why the log wouldn't take it.
     fn encode_scheduled<I: 'static>(&mut self, input: &I) -> Result<Vec<u8>, String> {
         let InputEncoder { name: expected, encode } = self.input;
+        // `encode` returns `None` if `input` isn't of the service's input type.
         let Some(encoded) = encode(&mut self.buffer, input) else {
             return Err(format!("it is a `{}`, and the service's input is `{expected}`", type_name::<I>()));
         };
@@ -404,8 +422,9 @@ impl Context {
         let is_in_scheduled_call = self.header.has(Header::SCHEDULED);
         let latest_arrived_due = self.timers.arrived;
         if is_in_scheduled_call && wanted <= latest_arrived_due {
-            // A scheduled call is scheduling another, no later than one that has already arrived. Due calls
-            // come before the clients' calls, so such a chain could keep the clients waiting forever.
+            // The handler of a scheduled call is scheduling another call, due no later than one that has
+            // already arrived. Due calls are logged before the clients' calls, so a chain of such calls could
+            // keep the clients waiting forever. Postpone the new call to just after the current time.
             return self.just_after_now();
         }
         wanted
@@ -463,8 +482,9 @@ impl Context {
     /// Adds an event for the output stream to the entry's outputs, or returns why it can't be stored.
     #[inline]
     fn add_event(&mut self, key: Option<&str>, event: &(impl Encode + ?Sized)) -> Result<(), String> {
-        // Check that the event reads back the same. An entry from an earlier release isn't `STRICT`, and is
-        // exempt. An entry is `CHECKED` if a leader has done this check already.
+        // `codec::checked` verifies that the encoded event would decode to the same value. That is skipped
+        // for an entry from an earlier release, which isn't `STRICT`, and for a `CHECKED` entry, whose
+        // outputs a leader has already verified.
         let needs_check = self.header.has(Header::STRICT) && !self.header.has(Header::CHECKED);
         let buffer = &mut self.buffer;
         let encoded =

@@ -1,5 +1,10 @@
 //! Queries that are serializable values. Unlike a closure, a value can be sent to the process that holds the
 //! state.
+//!
+//! A service's *main process* takes the calls and queries, and a *stage process* runs some of the stages for
+//! it. A `Link` is the main process's end of the socket between them, and an `Uplink` is the other end.
+//! `Ports` is the state that the running stages share with the rest of the service, with one *port* for each
+//! worker.
 
 use std::any::{Any, type_name};
 use std::fmt;
@@ -42,7 +47,8 @@ pub trait Query: Serialize + DeserializeOwned + Send + Sync + 'static {
 /// Returns a type's name without its module path. The path can differ between two programs that include the
 /// same file.
 fn name<Q>() -> String {
-    // A generic type has several paths: `a::Get<b::Key>` becomes `Get<Key>`.
+    // A generic type has several paths: `a::Get<b::Key>` becomes `Get<Key>`. So split the name after each
+    // character that can precede a path, and keep the last segment of each piece.
     let paths = type_name::<Q>().split_inclusive(['<', ',', '(', '[', '&']);
     paths.filter_map(|path| path.rsplit("::").next()).collect()
 }
@@ -63,6 +69,9 @@ fn differs<Q>(error: &dyn fmt::Display) -> String {
 
 /// In a stage process, runs a query of the main process, and sends the answer back. If the worker is in the
 /// middle of a batch, the query waits for the end of that batch.
+///
+/// `id` lets the main process match the answer to its query. `worker` is an index in `ports.workers`, `name`
+/// is the name of the query's type, and `query` is its JSON.
 pub(super) fn queue(
     config: &Config,
     uplink: &Arc<Uplink>,
@@ -79,6 +88,8 @@ pub(super) fn queue(
     let uplink = Arc::clone(uplink);
     // The ports own the query, so a strong reference from the query to the ports would create a cycle.
     let weak_ports = Arc::downgrade(ports);
+    // A worker's `desk` queues its queries, and holds its state between two batches. The closure gets that
+    // state, and the last sequence that the state includes.
     ports.workers[worker].desk.push(Box::new(move |state, sequence| {
         let Some(ports) = weak_ports.upgrade() else { return };
         match run_query(state, &query) {
@@ -156,6 +167,7 @@ impl<D: Declaration> Request<'_, D> {
         let pending: Vec<_> = self.retry(|deadline| {
             workers.clone().map(|worker| self.try_ask(STAGE, worker, &query, deadline)).collect()
         })?;
+        // `combine` collects the workers' results into one answer, which has the lowest of their sequences.
         pending.into_iter().map(Pending::wait).collect::<Result<_, _>>().map(combine)
     }
 
@@ -173,6 +185,8 @@ impl<D: Declaration> Request<'_, D> {
         if let Some(link) = link_to(&ports, stage) {
             return ask_over_link::<Q>(&link, ports.worker(stage, worker), &query, deadline);
         }
+        // `try_query` takes the closure in an `Option`, so that other callers can retry with the same one.
+        // Here, each attempt creates a new closure.
         let read = move |state: &Q::State| query.run(state);
         self.try_query(stage, worker, &mut Some(read), deadline)
     }
@@ -181,7 +195,8 @@ impl<D: Declaration> Request<'_, D> {
 /// Returns the link to the process that runs this stage, or `None` if no link leads to it.
 fn link_to(ports: &Ports, stage: usize) -> Option<Arc<Link>> {
     let peers = ports.peers.get()?;
-    // Only in the main process are the peers a `Links`.
+    // `peers` stands for the other processes. Its type is `Links` only in the main process, so the downcast
+    // fails in a stage process.
     let links = (&**peers as &dyn Any).downcast_ref::<Links>()?;
     links.of(stage).cloned()
 }
@@ -196,6 +211,7 @@ fn ask_over_link<Q: Query>(
     let encoded = serde_json::to_vec(query).map_err(|error| CallError::Invalid {
         reason: format!("the query can't be encoded as JSON: {error}"),
     })?;
+    // The caller waits on `pending`. The link calls `complete` when the answer arrives, which ends that wait.
     let (promise, pending) = promise(deadline);
     let complete =
         Box::new(move |outcome, result: &[u8]| promise.complete(decode_answer::<Q>(outcome, result)));
@@ -203,8 +219,8 @@ fn ask_over_link<Q: Query>(
     Ok(pending)
 }
 
-/// Turns another process's response to a query into the caller's answer. `result` is the query's output as
-/// JSON, if it has succeeded.
+/// Turns another process's response to a query into the caller's answer. If the query has succeeded,
+/// `outcome` has the last sequence that the state included, and `result` is the query's output as JSON.
 fn decode_answer<Q: Query>(outcome: Result<Sequence, QueryError>, result: &[u8]) -> Outcome<Q::Output> {
     let sequence = outcome.map_err(|error| match error {
         QueryError::Invalid(reason) => CallError::Invalid { reason },

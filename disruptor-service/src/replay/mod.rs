@@ -1,5 +1,9 @@
 //! Replays a stored log through this build, without changing any file.
 //!
+//! A *real start* is what the service would do if it were started on the same data. A `Survey` summarizes
+//! that data: the log's range, the manifest and the snapshots. `Decisions` are the skipped calls and the
+//! accepted divergences. A `Machine` runs the stages on this thread, and a `Pass` feeds it the log.
+//!
 //! | module | contents |
 //! |---|---|
 //! | `directory` | reads the streams while the service may be running |
@@ -113,6 +117,7 @@ impl<D: Declaration> Replay<D> {
     /// Returns the [`Failure`] that would stop the service, other than a divergence.
     pub fn verify(&self) -> Result<Verification, Failure> {
         let mut stored = self.open()?;
+        // This is the manifest as this build would record it, which may differ from the stored one.
         let manifest = self.plan(stored.survey.clone())?.manifest;
         let recovery = self.recover(&mut stored, &manifest)?;
         // The recovery has checked only the entries from its snapshot on. Replay again from further back.
@@ -120,7 +125,7 @@ impl<D: Declaration> Replay<D> {
             return Ok(recovery);
         };
         let mut verified = self.check(&stored, &oldest.survey, &manifest)?;
-        // The longer replay comes first, because it can find an earlier difference.
+        // Prefer the longer replay's difference, because it may be earlier in the log.
         verified.difference = verified.difference.or(recovery.difference);
         // Only the recovery shows what a real start would do.
         verified.starts = recovery.starts;
@@ -129,14 +134,15 @@ impl<D: Declaration> Replay<D> {
 
     /// Returns the oldest start before `end` from which this build can reproduce the recorded results.
     fn oldest_start_before(&self, end: Sequence, stored: &Stored, manifest: &Manifest) -> Option<Start> {
-        // This build can't reproduce the results before `replays_from`.
+        // `replays_from` is the first entry whose results the current stages can reproduce.
         let wanted = manifest.replays_from..end;
         let mut oldest_first = self.possible_starts(stored, manifest).into_iter().rev();
         oldest_first.find(|start| wanted.contains(&start.first))
     }
 
-    /// Replays as a real start would, and finds out whether this build starts. If the builder's settings
-    /// accept a divergence, that is recorded in `stored`, in memory only, and the replay begins again.
+    /// Replays as a real start would, and finds out whether this build starts. If the replay diverges at a
+    /// sequence that was passed to `Builder::accept_divergence`, the acceptance is recorded in `stored`, in
+    /// memory only, and the replay begins again.
     fn recover(&self, stored: &mut Stored, manifest: &Manifest) -> Result<Verification, Failure> {
         let mut unused_skips = self.shared.config.skips.clone();
         let mut unused_acceptances = self.shared.config.accepted_divergences.clone();
@@ -171,6 +177,7 @@ impl<D: Declaration> Replay<D> {
             if !is_skipped {
                 return Err(failure);
             }
+            // Record the skip, so that the next replay gets past this failure.
             stored.decisions.allow(&failure, Some(manifest), stored.survey.log.end);
         }
     }
@@ -187,7 +194,8 @@ impl<D: Declaration> Replay<D> {
         if !failure.can_be_skipped() {
             return Ok(false);
         }
-        // The leader refuses a call whose output can't be stored, and skips it without being asked.
+        // `is_refusal` means that a client's call has emitted an output that can't be stored. The leader
+        // skips such a call without the operator, unless an earlier run may have handled it.
         if failure.is_refusal && !self.may_be_handled(stored, sequence)? {
             return Ok(true);
         }
@@ -221,7 +229,8 @@ impl<D: Declaration> Replay<D> {
         if last < 0 {
             return Err(unreadable("the log is empty"));
         }
-        // The oldest state is the one at the earliest start. For a start at 0, it is the one after entry 0.
+        // Find the lowest `sequence` that can be asked for: the last entry that the earliest start includes.
+        // A start at 0 includes no entry, so the lowest is then 0.
         let oldest = latest_first.last().map_or(0, Start::last_included).max(0);
         let no_state = || {
             unreadable(format!("the log has no state at sequence {sequence}; choose from {oldest} to {last}"))
@@ -263,7 +272,8 @@ impl<D: Declaration> Replay<D> {
     fn open(&self) -> Result<Stored, Failure> {
         let log = LogDirectory::open(&self.log)?;
         let config = &self.shared.config;
-        // `Storage` would mean that the service retries by itself, which a replay doesn't.
+        // Report a `Storage` failure as `Unreadable`. `Storage` tells the user that the service retries by
+        // itself, which a replay doesn't do.
         let as_unreadable =
             |it: Failure| if it.kind == FailureKind::Storage { unreadable(it.reason) } else { it };
         let mut decisions = Decisions::load(&log).map_err(as_unreadable)?;
@@ -276,16 +286,19 @@ impl<D: Declaration> Replay<D> {
         Ok(Stored { survey: survey.map_err(as_unreadable)?, log, decisions })
     }
 
-    /// Returns true if an earlier run may have handled this entry.
+    /// Returns true if an earlier run may have handled this entry. Unlike `is_surely_handled`, it also
+    /// returns true if the output stream can't be read.
     fn may_be_handled(&self, stored: &Stored, sequence: Sequence) -> Result<bool, Failure> {
         let Some(outputs) = recorded_outputs(&self.outputs, sequence..Sequence::MAX) else {
             // The outputs can't be read, so there may be some.
             return Ok(true);
         };
+        // Entries are handled in order, so an output of this entry or of any later one is proof.
         Ok(!outputs.is_empty() || self.is_handled_without_outputs(stored, sequence)?)
     }
 
-    /// Returns true if the stored data proves that an earlier run has handled this entry.
+    /// Returns true if the stored data proves that an earlier run has handled this entry. An output of this
+    /// entry or of any later one is such a proof, because entries are handled in order.
     fn is_surely_handled(&self, stored: &Stored, sequence: Sequence) -> Result<bool, Failure> {
         // Outputs that can't be read prove nothing.
         let outputs = recorded_outputs(&self.outputs, sequence..Sequence::MAX).unwrap_or_default();
@@ -300,6 +313,7 @@ impl<D: Declaration> Replay<D> {
         sequence: Sequence,
     ) -> Result<bool, Failure> {
         if failure.kind == FailureKind::Input {
+            // An input must not be skipped once an earlier run has handled it, and so may have answered it.
             return self.is_surely_handled(stored, sequence);
         }
         // For a timer or an effect, it is too late only once an effect has acted on that sequence.
@@ -313,7 +327,8 @@ impl<D: Declaration> Replay<D> {
         Ok(is_in_snapshot || is_handled_in_log(&stored.log, sequence)?)
     }
 
-    /// Judges the surveyed data as a leader would, and returns how this build starts on that data.
+    /// Decides, as a leader would at its start, whether this build may run on the surveyed data. Returns the
+    /// plan for that start, with the snapshot to load and the manifest to record.
     fn plan(&self, survey: Survey) -> Result<Plan, Failure> {
         let leads = true;
         judge(D::STAGES, &self.shared.config, survey, leads)
@@ -324,6 +339,7 @@ impl<D: Declaration> Replay<D> {
     fn possible_starts(&self, stored: &Stored, manifest: &Manifest) -> Vec<Start> {
         let mut starts = Vec::new();
         for candidate in &stored.survey.snapshots {
+            // Hide all other snapshots, because a plan would otherwise choose the newest usable one.
             let survey = stored.survey.with_only(Some(candidate), manifest);
             starts.extend(self.start_if_usable(candidate.snapshot.cursor.next, survey));
         }
@@ -335,10 +351,13 @@ impl<D: Declaration> Replay<D> {
     /// Returns a start at `first`, if this build accepts the surveyed data and would really begin there.
     fn start_if_usable(&self, first: Sequence, survey: Survey) -> Option<Start> {
         let plan = self.plan(survey.clone()).ok()?;
+        // The plan may leave the survey's snapshot unused, and begin at 0 instead.
         let planned_first = plan.snapshot.map_or(0, |snapshot| snapshot.cursor.next);
         (planned_first == first).then_some(Start { first, survey })
     }
 
+    /// Sets up a replay: creates the stages, restores the snapshot that the plan for `survey` chooses, if
+    /// any, and opens the log at the first entry to replay.
     fn start(&self, stored: &Stored, survey: Survey) -> Result<Pass<D>, Failure> {
         let recipe = lock(&self.shared.recipe);
         let decisions = stored.decisions.clone();
@@ -351,6 +370,7 @@ impl<D: Declaration> Replay<D> {
     /// from which the replay may begin.
     fn check(&self, stored: &Stored, survey: &Survey, manifest: &Manifest) -> Result<Verification, Failure> {
         let pass = self.start(stored, survey.clone())?;
+        // These values say which of the recorded hashes apply to this build, and so are compared.
         let compared = Compared {
             accepted_below: stored.decisions.accepted_below,
             hashes_from: manifest.first_compared_snapshot(pass.machine.next()),

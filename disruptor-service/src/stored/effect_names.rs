@@ -7,12 +7,14 @@ pub(crate) const EFFECT_PREFIX: &str = "effect-";
 /// The note with the ids of the leader's effects, one on each line. Builds without a manifest read it, too.
 pub(crate) const NOTE: &str = "effects";
 
-/// Returns the number by which a follow-up call names the effect with this id.
+/// Returns the number that stands for the effect with this id in the log. A follow-up call, which an effect
+/// makes to its own service, stores that number as its origin.
 pub(crate) fn origin_of(id: &str) -> u64 {
     XxHash64::oneshot(0, id.as_bytes())
 }
 
-/// Returns the name of an effect's position. Names of positions are ASCII, but names of stages may not be.
+/// Returns the name of the position that stores an effect's progress in the log. `stage` is the effect's id.
+/// Names of positions must be ASCII, so other characters are escaped: `café` becomes `effect-caf-e9`.
 pub(crate) fn position_name(stage: &str) -> String {
     let escape = |letter: char| match letter {
         'a'..='z' | 'A'..='Z' | '0'..='9' | '_' => letter.to_string(),

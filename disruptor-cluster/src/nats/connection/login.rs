@@ -13,8 +13,8 @@ use percent_encoding::percent_decode_str;
 use crate::Error;
 use crate::access::{Access, Address, hide_login, split};
 
-/// Returns the servers' addresses without their logins, and the login if any address has one. Fails if two
-/// addresses have different logins.
+/// Returns the servers' addresses without their logins, and the login if any address has one. A login is the
+/// part before the `@`, as in `nats://user:password@host`. Fails if two addresses have different logins.
 fn parse_addresses(addresses: &[String]) -> Result<(Vec<ServerAddr>, Option<&str>), Error> {
     let mut servers = Vec::new();
     let mut first_login: Option<&str> = None;
@@ -46,8 +46,8 @@ impl Access {
         Ok((servers, options))
     }
 
-    /// Returns options with the configured login. `in_address` is the `user:password` or the token from a
-    /// URL.
+    /// Returns options with the configured login, and fails if there is more than one. `in_address` is the
+    /// `user:password` or the token from a URL, still percent-encoded.
     fn login(&self, in_address: Option<&str>) -> Result<ConnectOptions, Error> {
         let options = ConnectOptions::new();
         let decode = |text| percent_decode_str(text).decode_utf8_lossy().into_owned();
@@ -71,7 +71,7 @@ impl Access {
                     path,
                     remedy: "specify a `.creds` file created by `nsc`",
                 };
-                // The client's parser needs a trailing newline.
+                // The client's parser needs a trailing newline, which `read` has trimmed.
                 options.credentials(&(file.read()? + "\n")).map_err(|error| file.error(error))
             }
             (None, None, None, Some(path)) => {
@@ -81,6 +81,7 @@ impl Access {
                     remedy: "specify a file with a line that starts with `SU`",
                 };
                 let text = file.read()?;
+                // A user's NKey seed, which is its private key, begins with `SU`. Other lines are ignored.
                 let seed = text.lines().map(str::trim).find(|line| line.starts_with("SU"));
                 Ok(options.nkey(seed.ok_or_else(|| file.error("the file contains no user seed"))?.to_owned()))
             }
@@ -151,7 +152,8 @@ impl File<'_> {
         }
     }
 
-    /// Returns the file's text without a BOM or surrounding whitespace.
+    /// Returns the file's text without a BOM or surrounding whitespace, and with CRLF turned into LF. Fails
+    /// if nothing is left.
     fn read(&self) -> Result<String, Error> {
         let text = std::fs::read_to_string(self.path).map_err(|error| self.error(error))?;
         let text = text.trim_start_matches('\u{feff}').trim().replace("\r\n", "\n");

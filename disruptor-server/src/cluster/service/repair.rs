@@ -1,8 +1,13 @@
 //! Mends or replaces the outputs of a service.
 //!
-//! Both need the outputs closed, so each takes the change lock, closes the pipeline, changes its files, and
-//! opens it again. If a step fails, the pipeline stays closed until [`Repairer::reopen`] succeeds, and is
-//! repaired again if it is still damaged. Outputs are never erased: a stream that has any is moved aside.
+//! The *outputs* are the pipeline `NAME-outputs`. The *keeper*, in `keeper.rs`, checks them in a loop, and
+//! calls the `Repairer`. A *turn* is one pass of that loop. The *change lock* keeps other threads from
+//! creating, changing or deleting pipelines.
+//!
+//! Mending and replacing both need the outputs closed, so each takes the change lock, closes the pipeline,
+//! changes its files, and opens it again. If a step fails, the pipeline stays closed until
+//! [`Repairer::reopen`] succeeds, and is repaired again if it is still damaged. Outputs are never erased: a
+//! stream that has any is moved aside.
 
 use std::path::Path;
 use std::sync::{Arc, Weak};
@@ -28,8 +33,10 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How damaged outputs are repaired.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Cure {
-    /// It loses nothing, so it works even if all servers have damage.
+    /// Fetch only the lost outputs from other servers. This discards nothing, so it works even if all servers
+    /// have damage.
     FillGap,
+    /// Move the whole stream aside. Later turns fill a new one from another server.
     Replace,
 }
 
@@ -37,6 +44,7 @@ pub(super) struct Repairer {
     host: Arc<ServiceHost>,
     /// The definition of the outputs pipeline while its stream is being replaced.
     closed: Option<Definition>,
+    /// When `find_cure` last asked the other servers.
     asked_for_donor: Option<Instant>,
 }
 
@@ -46,8 +54,9 @@ impl Repairer {
     }
 
     /// Asks the other servers whether they can supply the damaged outputs, and returns how to repair them.
-    /// `damaged` is the damaged file, or empty if that is unknown. Returns `None` if no server can help, or
-    /// if the servers were already asked within `DONOR_INTERVAL`.
+    /// `damaged` is the damaged file, or empty if that is unknown. Returns `None` if no server can help, if
+    /// the servers were already asked within `DONOR_INTERVAL`, or if this server has no replica of the
+    /// service's log.
     pub(super) fn find_cure(&mut self, cluster: &Cluster, damaged: &Path) -> Option<Cure> {
         let service = &self.host.name;
         if self.asked_for_donor.is_some_and(|at| at.elapsed() < DONOR_INTERVAL) || !cluster.has(service) {
@@ -78,6 +87,8 @@ impl Repairer {
             None => self.mark_closed(cluster, &name)?,
         };
         if !is_closed {
+            // Another thread has opened the outputs anew, or the server has stopped. A later turn, if there
+            // is one, examines the outputs again.
             return Ok(());
         }
         let report = match cure {
@@ -87,6 +98,7 @@ impl Repairer {
                 format!("its stream was damaged, and is fetched again; the old one is in {}", aside.display())
             }
         };
+        // `reopen` takes the change lock itself.
         drop(one_at_a_time);
         let reopened = self.reopen(cluster);
         lock(&cluster.state).repairs.entry(name).or_default().push(report);
@@ -106,7 +118,8 @@ impl Repairer {
         tracing::debug!(pipeline = name, reason, "replacing the outputs");
         let stream = outputs.pipeline.stream().clone();
         let directory = stream.directory().to_owned();
-        // A damaged stream may be unable to tell.
+        // A damaged stream may fail to return its first sequence. It then doesn't count as empty, and is
+        // kept.
         let first = stream.first_sequence().ok();
         if !self.close(cluster, outputs)? {
             return Ok(());
@@ -122,6 +135,7 @@ impl Repairer {
         } else {
             log(format_args!("pipeline `{name}`: moved its stream to {}, because {reason}", aside.display()));
         }
+        // `reopen` takes the change lock itself.
         drop(one_at_a_time);
         self.reopen(cluster)
     }
@@ -130,13 +144,14 @@ impl Repairer {
     /// reopened outputs until the keeper has checked them.
     fn withdraw_outputs(&self) {
         self.host.replica.set_outputs(OutputsState::Unchecked);
-        // This step back detaches the service. A `Restored` log waits for a check of its outputs.
+        // Despite the method's name, this moves the log's state back, which detaches the service. The log
+        // stays `Restored` until the keeper has checked the outputs.
         self.host.advance_log(LogState::Usable, LogState::Restored);
     }
 
     /// Closes the outputs until the next [`reopen`](Self::reopen). The caller holds the change lock. Returns
-    /// false if the pipeline was reopened with a new definition in the meantime, or if the server has
-    /// stopped.
+    /// false, and closes nothing, if `outputs` is no longer the open pipeline of that name: it was reopened
+    /// with a new definition in the meantime, or the server has stopped.
     fn close(&mut self, cluster: &Cluster, outputs: Arc<Hosted>) -> Result<bool, BoxError> {
         assert!(self.closed.is_none(), "each turn reopens the outputs before it may close them again");
         let definition = outputs.pipeline.spec().clone();
@@ -152,8 +167,9 @@ impl Repairer {
         Ok(true)
     }
 
-    /// Like `close`, for the outputs `name` that were too damaged to open. Returns false if another thread
-    /// has opened them meanwhile, so that the next turn examines them.
+    /// Like `close`, for the outputs `name` that were too damaged to open. There is nothing to close, so this
+    /// only reads their definition from the disk, for `reopen`, and detaches the service. Returns false if
+    /// another thread has opened the outputs meanwhile. The next turn then examines them.
     fn mark_closed(&mut self, cluster: &Cluster, name: &str) -> Result<bool, BoxError> {
         if cluster.pipelines.get(name).is_some() {
             return Ok(false);
@@ -169,10 +185,12 @@ impl Repairer {
         self.closed.is_some()
     }
 
-    /// Opens the outputs again, if a repair has closed them.
+    /// Opens the outputs again, if a repair has closed them. After an error they still count as closed, so
+    /// the next call tries again.
     pub(super) fn reopen(&mut self, cluster: &Cluster) -> Result<(), BoxError> {
         if let Some(definition) = &self.closed {
             let _one_at_a_time = cluster.pipelines.lock_changes();
+            // There is nothing to open if the server is stopping, or if another thread has opened them.
             if cluster.ensure_running().is_ok() && cluster.pipelines.get(&definition.name).is_none() {
                 cluster.pipelines.reopen_repaired(definition).map_err(|problems| describe(&problems))?;
             }

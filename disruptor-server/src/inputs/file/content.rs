@@ -48,11 +48,13 @@ pub(super) struct Content {
 impl Content {
     pub(super) fn new(file: Arc<File>) -> io::Result<Self> {
         let from = |offset| FileReader { file: Arc::clone(&file), offset };
+        // `decompress` is called here only to detect the format. Its reader is dropped.
         let is_compressed = decompress(from(0))?.is_compressed;
         let mut hole = 0;
         if has_hole(&mut BufReader::with_capacity(2, from(0)))? {
             // The leading zeros may be a sparse hole of several gigabytes. Skip it with `SEEK_DATA`, which
-            // most file systems support.
+            // most file systems support. Then read past the remaining zeros, or past all of them if the seek
+            // has failed.
             hole = rustix::fs::seek(&*file, rustix::fs::SeekFrom::Data(0)).unwrap_or(0);
             hole += skip_zeros(&mut BufReader::new(from(hole)))?;
         }
@@ -67,6 +69,7 @@ impl Content {
             return Ok(Box::new(from(self.hole + offset)));
         }
         let mut reader = BufReader::new(decompress(from(0))?.reader);
+        // `self.hole` is for plain files. Here, any leading zeros show only after decompression.
         if has_hole(&mut reader)? {
             skip_zeros(&mut reader)?;
         }
@@ -107,6 +110,7 @@ impl Content {
                 return Ok(Fingerprint { length, head, tail: crc32c(&sample) });
             }
             length += appended;
+            // This can't underflow: more bytes have followed the head, so the head had all `SAMPLE_BYTES`.
             let excess = sample.len() - SAMPLE_BYTES as usize;
             sample.drain(..excess);
         }

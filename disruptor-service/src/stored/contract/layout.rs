@@ -1,4 +1,7 @@
 //! The order and the kinds of a type's parts, on which the binary codec depends.
+//!
+//! A *part* is a field, a variant, or the content of a collection or an option. Its *kind* says how it is
+//! encoded, such as `u32`, `enum` or `sequence`. Its *position* is its index among the parts of its parent.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -8,10 +11,11 @@ use serde::{Deserialize, Serialize};
 use super::json::Breaks;
 use super::trace::{self, Node};
 
-/// Further parts are unknown. Only types that contain each other in many ways have this many.
+/// Once a layout has this many parts, further parts get the kind `unknown`. Only types that contain each
+/// other in many ways have this many.
 const MAX_NODES: usize = 10_000;
 
-/// Each of these integers is a varint that the later ones read.
+/// In each row, all integers are stored as the same kind of varint, so a later type can read an earlier one.
 const WIDTHS: [[&str; 4]; 2] = [["u16", "u32", "u64", "u128"], ["i16", "i32", "i64", "i128"]];
 
 /// For each part of a type, by its positions such as `.0.2`: its kind, followed by the names of its own
@@ -51,6 +55,7 @@ impl Layout {
         // `[]`, and the third field of its first field by `[0, 2]`.
         let mut unvisited: VecDeque<Vec<usize>> = VecDeque::from([Vec::new()]);
         while let Some(positions) = unvisited.pop_front() {
+            // An unknown part has no parts of its own, so the search ends soon after the layout is full.
             let is_full = layout.len() >= MAX_NODES;
             let Node { kind, names } = if is_full { Node::unknown() } else { trace::node::<T>(&positions) };
             for inner in 0..names.len() {
@@ -62,7 +67,8 @@ impl Layout {
         Self(layout)
     }
 
-    /// Returns what `new` would misread in data of this layout. `path` names the whole type in the result.
+    /// Compares the layout of stored data, `self`, with a new build's. Returns the path of each part that the
+    /// new build would misread, with the reason. All paths begin with `path`, which names the whole type.
     pub(super) fn compare(&self, new: &Self, path: &str) -> Breaks {
         let mut breaks = Breaks::new();
         let mut unvisited = vec![Place { key: String::new(), path: path.to_owned() }];
@@ -103,9 +109,9 @@ fn is_widened(old_kind: &str, new_kind: &str) -> bool {
 }
 
 /// Compares the old and the new names of a type's fields or variants. Returns one that breaks old data by
-/// being gone, added or moved, with the reason.
+/// being gone, added or moved, with the reason. `kind` is the kind of the type itself, such as `enum`.
 fn misread_part<'a>(old: &'a [String], new: &'a [String], kind: &str) -> Option<(&'a String, &'static str)> {
-    // A renamed part counts as gone, because it can't be told from one that another has replaced.
+    // A renamed part counts as gone, because a rename looks the same as replacing the part with another.
     if let Some(gone) = old.iter().find(|name| !new.contains(name)) {
         return Some((gone, "is in stored data, and is gone or renamed"));
     }
@@ -123,8 +129,8 @@ fn misread_part<'a>(old: &'a [String], new: &'a [String], kind: &str) -> Option<
     None
 }
 
-/// Appends the name of a part to a path. The elements of a collection and the content of an option need no
-/// dot.
+/// Appends the name of a part to a path, as in `order.price`. There is no dot before the elements of a
+/// collection, which are named `[]`, or before the content of an option, whose name is empty.
 fn part_path(path: &str, name: &str) -> String {
     if name == "[]" || name.is_empty() { format!("{path}{name}") } else { format!("{path}.{name}") }
 }

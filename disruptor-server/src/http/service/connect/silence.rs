@@ -1,4 +1,7 @@
 //! For how long each side of a connection waits for a sign of life from the other.
+//!
+//! A side's *silence* is the longest time for which it may send nothing. The *hello* is the client's first
+//! frame.
 
 use std::time::Duration;
 
@@ -7,7 +10,8 @@ use disruptor_api::wire::Extension;
 /// However short the grace period is, a client with a session may be silent for this long.
 const MIN_CLIENT_SILENCE: Duration = Duration::from_secs(1);
 
-/// A client that accepts less silence than this gets no more heartbeats for that.
+/// If a client asks for a shorter silence of the server, the server uses this one, which limits the rate of
+/// heartbeats.
 const MIN_SERVER_SILENCE: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Copy)]
@@ -19,7 +23,9 @@ pub(super) struct Silence {
 }
 
 impl Silence {
-    /// Returns the limits that a client's hello asks for. Only a hello of version 2 has an extension.
+    /// Returns the limits that a client's hello asks for. `hello` has the fields that version 2 of the
+    /// protocol adds, and is `None` for an older client. The client's own limit is set later, by
+    /// `allow_client`.
     pub(super) fn asked_by(hello: Option<Extension>) -> Self {
         let asked = hello.map(|hello| Duration::from_millis(hello.silence_millis.into()));
         Self { of_client: None, of_server: asked.map(|asked| asked.max(MIN_SERVER_SILENCE)) }
@@ -38,12 +44,13 @@ impl Silence {
         [self.of_client, self.of_server].into_iter().flatten().min()
     }
 
-    /// Returns the `silence` to pass to [`confirm`](super::leadership::confirm): the client's silence or
-    /// twice the server's, whichever is shorter. Returns `None` if the connection has no heartbeats.
+    /// Returns the `silence` to pass to [`confirm`](super::leadership::confirm), which checks that a majority
+    /// still follows this leader. It is the client's silence or twice the server's, whichever is shorter.
+    /// Returns `None` if the connection has no heartbeats.
     pub(super) fn for_leadership(self) -> Option<Duration> {
-        // `confirm` fails after a quarter of the result, so after at most half of the server's silence. A
-        // leader that is cut off then ends the connection about as soon as the client would give up on a
-        // frozen server.
+        // `confirm` fails once the majority hasn't responded for a quarter of the returned time. With the
+        // doubling, that is at most half of the server's silence. A leader that is cut off from the majority
+        // then ends the connection about as soon as the client would give up on a frozen server.
         let twice_of_server = self.of_server.map(|silence| 2 * silence);
         [self.of_client, twice_of_server].into_iter().flatten().min()
     }
