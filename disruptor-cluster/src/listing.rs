@@ -30,6 +30,7 @@ impl Listing {
     /// Returns the listing of a new pipeline.
     #[must_use]
     pub fn new(definition: &str) -> Self {
+        // The id is random, but never 0. With Raft, the list of pipelines itself has that id.
         let blank = Self {
             id: fastrand::u64(1..),
             definition: String::new(),

@@ -13,9 +13,13 @@ use disruptor_engine::config::Keep;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use utoipa::openapi::{RefOr, Schema};
 
-/// Declares views, with conversions in both directions. `= function` converts a field. `..value` supplies the
-/// fields or the variant that the view lacks. The traits listed after the name are the traits of the full
-/// type.
+/// Declares views, with conversions from and to the *full type*, which is the type of the same name in
+/// `disruptor-api`.
+///
+/// - The list after the name says what `delegate!` implements for the view.
+/// - `= function` after a field converts that field, in both directions.
+/// - In a struct, `..value` is a value of the full type, which supplies the fields that the view lacks.
+/// - In an enum, `..value` is the view's stand-in for the variants that it lacks.
 macro_rules! views {
     () => {};
     ($(#[$meta:meta])* struct $name:ident: $($traits:ident),+ {
@@ -84,7 +88,7 @@ macro_rules! delegate {
         delegate!(Serde for $name, |full: api::$name| Some(full.into()));
     };
     // For request types: deserializing fails if the view lacks a key that is set, so that no part of a
-    // definition is dropped silently.
+    // definition is dropped silently. To find out, the value is converted to the view and back, and compared.
     (Request for $name:ident) => {
         delegate!(Serde for $name, |full: api::$name| {
             (api::$name::from($name::from(full.clone())) == full).then(|| full.into())
@@ -247,6 +251,7 @@ impl Definition {
     }
 }
 
+/// Converts a field for `views!`. So do `option`, `list` and `map`, for the values in a container.
 fn one<A: Into<B>, B>(value: A) -> B {
     value.into()
 }

@@ -51,7 +51,8 @@ fn is_set_to(name: &str, wanted: &str) -> bool {
 
 /// Returns the URL to which the spans are sent.
 fn traces_url(collector: &str) -> String {
-    // The environment's URL for traces wins, unless a flag or the program has chosen a different collector.
+    // `collector` comes from a flag, from the program, or from one of the two variables below. If it comes
+    // from a variable, the one for traces wins over the general one. Otherwise both are ignored.
     if let Some(url) = variable("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT") {
         let is_collector_from_environment =
             url == collector || is_set_to("OTEL_EXPORTER_OTLP_ENDPOINT", collector);
@@ -63,8 +64,8 @@ fn traces_url(collector: &str) -> String {
     format!("{}/v1/traces", collector.trim_end_matches('/'))
 }
 
-/// Returns the timeout that the environment sets, in milliseconds. If it is unset, 0 or invalid, the default
-/// applies.
+/// Returns the exporter's timeout. Its environment variable counts milliseconds. If that is unset, 0 or
+/// invalid, the default applies.
 fn exporter_timeout() -> Duration {
     match exporter_variable("TIMEOUT").and_then(|text| text.parse::<NonZeroU32>().ok()) {
         Some(millis) => Duration::from_millis(millis.get().into()),
@@ -103,6 +104,7 @@ fn resource() -> Resource {
     let decode = |(key, value): (&Key, &Value)| {
         KeyValue::new(key.clone(), percent_decode_str(&value.as_str()).decode_utf8_lossy().into_owned())
     };
+    // Later attributes override earlier ones, so `disruptor` is only the default name.
     Resource::builder()
         .with_attribute(name("disruptor".to_owned()))
         .with_attributes(EnvResourceDetector::new().detect().iter().map(decode))
@@ -128,6 +130,7 @@ impl Traces {
         let spans = tracing_opentelemetry::layer().with_tracer(provider.tracer("disruptor"));
         let subscriber =
             tracing_subscriber::registry().with(tracing_subscriber::filter::LevelFilter::INFO).with(spans);
+        // Install the subscriber for the whole process. This fails if the program has installed one already.
         subscriber.try_init().map_err(|error| failed(error.to_string()))?;
         Ok(Some(Self(provider)))
     }
@@ -142,6 +145,7 @@ impl Drop for Traces {
 
 /// Starts the span of a request. If the headers carry a W3C Trace Context, the span joins the client's trace.
 pub(crate) fn request_span<B>(request: &Request<B>) -> Span {
+    // `end_with` fills in the `Empty` fields. A span can record only fields that it was created with.
     let span = tracing::info_span!(
         "request",
         method = request.method().as_str(),
@@ -193,6 +197,7 @@ struct Client(ureq::Agent);
 impl HttpClient for Client {
     async fn send_bytes(&self, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
         let (parts, body) = request.into_parts();
+        // This blocks in an async function, which holds up only the exporter's own thread.
         let answer = self.0.run(Request::from_parts(parts, body.to_vec()))?;
         let (parts, mut body) = answer.into_parts();
         Ok(Response::from_parts(parts, body.read_to_vec()?.into()))

@@ -74,6 +74,7 @@ impl RaftSettings {
     /// # Errors
     /// Returns [`Error::Setting`] for an invalid setting.
     pub fn check(&self) -> Result<(), Error> {
+        // This checks the cluster's name, the node's name and the lease.
         self.common().check()?;
         for (name, address) in &self.peers {
             self.check_peer(name, address)?;
@@ -165,6 +166,8 @@ impl RaftSettings {
         Ok(address)
     }
 
+    /// Resolves this node's entry in `peers`. The caller must have run `check`, which ensures that the entry
+    /// exists.
     fn look_up(&self) -> Result<SocketAddr, Error> {
         let own = &self.peers[&self.node];
         let mut found: Vec<_> = own.to_socket_addrs().into_iter().flatten().collect();
@@ -180,6 +183,8 @@ impl RaftSettings {
         if self.bind.is_some() || own.parse::<SocketAddr>().is_ok() {
             return Ok(());
         }
+        // Bind a socket only as a test. `AddrNotAvailable` means that this machine doesn't have the address.
+        // Other errors, such as a port in use, don't show that, and are ignored.
         match UdpSocket::bind(address) {
             Err(error) if error.kind() == ErrorKind::AddrNotAvailable => Err(invalid_setting(
                 "peers",
@@ -190,6 +195,8 @@ impl RaftSettings {
         }
     }
 
+    /// Returns the settings that Raft has in common with NATS replication, in the type that both use. It
+    /// lists no NATS `servers`.
     pub(super) fn common(&self) -> Settings {
         let cluster = self.cluster.clone();
         let node = self.node.clone();

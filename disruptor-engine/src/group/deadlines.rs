@@ -1,7 +1,8 @@
 //! When the leases and delays of a group's events end.
 //!
-//! The events of a pull share a deadline, so an ack only lowers a count. A list may therefore name events
-//! that have moved on. The methods that read a list ask `current` for an event's present deadline.
+//! The events of a pull share a deadline. Each deadline has a count and a list of its events, and an ack only
+//! lowers the count. A list may therefore have *stale* entries: events that have another deadline by now, or
+//! none. The methods that read a list detect those with `current`, which returns an event's present deadline.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -11,7 +12,7 @@ use disruptor_runtime::Sequence;
 /// Milliseconds since the group was loaded.
 pub(super) type Millis = u64;
 
-/// A list is cleaned once it has this many entries more than four for each event that still has its deadline.
+/// A list is cleaned once its length exceeds four times its count by more than this.
 const MAX_STALE_ENTRIES: usize = 512;
 
 #[derive(Debug, Default)]
@@ -21,7 +22,7 @@ pub(super) struct Deadlines(BTreeMap<Millis, Due>);
 #[derive(Debug, Default)]
 struct Due {
     count: usize,
-    /// Includes these events, and maybe some that have moved on.
+    /// Includes these events, and maybe stale entries.
     list: Vec<Sequence>,
 }
 
@@ -62,6 +63,7 @@ impl Deadlines {
         for (until, Due { list, .. }) in self.0.range(..=now) {
             due.extend(list.iter().copied().filter(|sequence| current(*sequence) == Some(*until)));
         }
+        // An event that has left a deadline and come back to it is listed twice.
         due.sort_unstable();
         due.dedup();
         due

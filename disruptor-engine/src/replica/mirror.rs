@@ -1,4 +1,8 @@
 //! Replicates the progress and state of a stream's consumers, for a stream whose events aren't replicated.
+//!
+//! A consumer's *progress* is its position and its *outcomes*, which record the events that it has rejected
+//! or dead-lettered. A `Named` is what the stream stores for a named consumer. Consumer groups and notes are
+//! stored as the saved states of such consumers.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -35,7 +39,7 @@ impl Mirror {
     }
 
     /// Reads committed events like [`Source::read_from`](super::Source::read_from), to send them to a machine
-    /// that can't compute these events itself.
+    /// that can't compute these events itself. It reads up to `most` bytes, but at least one event.
     ///
     /// # Errors
     /// Fails like [`Consumer::next`](crate::Consumer::next).
@@ -74,6 +78,8 @@ impl Mirror {
         wanted.filter_map(|named| self.saved_state(&named).transpose()).collect()
     }
 
+    /// Returns a consumer's saved state, or `None` if it has none. For a group, this includes the changes
+    /// that were saved separately.
     fn saved_state(&self, named: &Named) -> Result<Option<SavedState>, Error> {
         let saved = saved::load(&self.0.consumers, named)?;
         Ok(saved.map(|(next, bytes)| SavedState { consumer: named.name.clone(), next, bytes }))
@@ -143,9 +149,11 @@ impl Mirror {
     /// Returns an [`Error`] if the progress can't be stored.
     pub fn apply(&self, progress: &Progress) -> Result<(), Error> {
         let named = self.0.consumers.get_or_add(&progress.consumer)?;
+        // `is_read` is true while a consumer with this name runs on this machine.
         if !named.is_read() {
             named.import(progress.from, progress.position, &progress.outcomes)?;
             named.store()?;
+            // Wake whoever waits for this consumer, and tell retention which events are still needed.
             self.0.has_moved(&named, progress.position);
             self.0.update_retention();
         }
@@ -167,7 +175,8 @@ impl Mirror {
         }
         named.save_snapshot(state.next, &state.bytes)?;
         if named.name == RETENTION_NOTE {
-            // This note says which events all machines keep. It comes from the leader, so it applies at once.
+            // This note says which events all machines keep. It has just come from the leader, so it is a
+            // decision and not a mere proposal, and retention may act on it at once.
             let is_decided = true;
             self.0.load_retention(is_decided);
         }

@@ -49,6 +49,8 @@ impl StreamCore {
     /// Announces that nothing more will be written, and then that nothing more will be committed. In between,
     /// a stream without a write-ahead log waits for its last commits. The journal's thread must have exited.
     pub(super) fn end(&self) {
+        // `unwritten` exists only if the stream has a write-ahead log, such as Raft's. That log's commits
+        // check `has_written` under this lock. So each commit either ends before the flag is set, or fails.
         let commits = self.unwritten.as_ref().map(|unwritten| unwritten.lock_commits());
         // Release: pairs with the Acquire in `has_written`.
         self.has_written.store(true, Ordering::Release);
@@ -76,7 +78,8 @@ impl StreamCore {
         // Release: pairs with the Acquire in `synced`.
         self.synced.store(next, Ordering::Release);
         if self.confirmer.is_some() {
-            // The commit has to wait until the confirmer, a consumer, has replicated the events.
+            // Wake the confirmer, the consumer that replicates the events. They are committed only once it
+            // has passed them, in `has_moved`.
             self.signal.wake_readers();
         } else {
             self.commit(next);
@@ -85,6 +88,7 @@ impl StreamCore {
 
     /// Announces that every event below this sequence is committed.
     pub(super) fn commit(&self, next: Sequence) {
+        // Activate the events' timers first, so that whoever sees the commit also finds them.
         self.timers.commit(next);
         self.signal.commit(next);
     }
@@ -100,10 +104,11 @@ impl StreamCore {
     }
 
     /// Announces a consumer's new position. This wakes downstream consumers, receipts that are waiting for an
-    /// outcome, and a journal that is blocked by `hold`.
+    /// outcome, and the journal if `Consumer::hold` has blocked it until this consumer catches up.
     pub(crate) fn has_moved(&self, consumer: &Arc<Named>, position: Sequence) {
         if self.is_confirmer(consumer) {
             // This consumer replicates the stream, so the events that it has passed are committed.
+            // `latencies` only measures how long that took.
             self.latencies.commit(position);
             self.commit(position);
         }

@@ -1,4 +1,9 @@
 //! Receipts, with which publishers wait for commits and outcomes.
+//!
+//! A failure of the journal loses the events that weren't synced, and later events get their sequences. So a
+//! receipt names its event by the sequence and the *epoch*, which is the number of failures before the event
+//! was published. The stream's `signal` has the committed sequence, and the first lost sequence of each
+//! epoch. A *call* here is one call of a method that publishes.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -89,7 +94,8 @@ impl Receipt {
     pub fn committed_events(&self) -> usize {
         let Some(core) = &self.core else { return self.events };
         let call_end = self.sequence + 1;
-        // The difference is negative if later events are committed too.
+        // The difference is negative if later events are committed too. The conversion then fails, which
+        // gives 0.
         let uncommitted = usize::try_from(call_end - self.committed_end(core)).unwrap_or(0);
         self.events.saturating_sub(uncommitted)
     }
@@ -210,8 +216,8 @@ impl Receipt {
         core.signal.wait_async(handled).await
     }
 
-    /// Like [`result`](Self::result), but returns `Timeout` instead of `None` while the journal has failed
-    /// and can't be read to find out whether the event is stored.
+    /// Like [`result`](Self::result), but returns `Timeout` instead of `None` while the stream is *in doubt*:
+    /// its journal has failed, and can't be read to find out whether the event is stored.
     fn result_unless_broken(&self, core: &StreamCore) -> Option<Result<Sequence, CommitError>> {
         match self.result(core) {
             None if core.signal.is_in_doubt() => Some(Err(CommitError::Timeout)),
@@ -222,7 +228,8 @@ impl Receipt {
     /// Returns the event's sequence once it is committed, or an error if it never will be. Returns `None`
     /// while the event may still be committed.
     fn result(&self, core: &StreamCore) -> Option<Result<Sequence, CommitError>> {
-        // Read the end before the commits. Otherwise a last commit between the two reads would be missed.
+        // Read whether the stream has ended before reading the committed sequence. In the other order, a last
+        // commit between the two reads would be missed, and its event reported as `Closed`.
         let ended = core.signal.has_ended();
         let is_committed = core.signal.committed() > self.sequence;
         // Read the loss after the commits. A new event may have been committed under the sequence of a lost

@@ -1,4 +1,8 @@
 //! Turns backup records into the directory of a local pipeline.
+//!
+//! The first record has the *bounds*: the range of the backup's events, and the number of its dead letters.
+//! The second has the pipeline's definition. The note `RESTORED_NOTE` lists the pipelines from whose backups
+//! a pipeline was restored.
 
 use std::fmt::Display;
 use std::fs;
@@ -59,8 +63,8 @@ fn append_events(stream: &mut Restore, record: Record<'_>, first: Sequence) -> R
     let events = record.events().map_err(invalid)?;
     // The record begins this many events before the one that the stream needs next.
     let events_to_skip = stream.next_sequence() - record.sequence;
-    // That is normal while the stream is empty: a backup file may begin with events that retention had
-    // removed when the backup was taken.
+    // Skipping is normal while the stream is empty: a backup file may begin with events before `first`, which
+    // retention had removed when the backup was taken. Later, it means that the record repeats an event.
     let has_events = stream.next_sequence() > first;
     if events_to_skip > 0 && has_events {
         return Err(invalid(format_args!("event {} occurs twice", record.sequence)));
@@ -147,7 +151,7 @@ impl Unpacker {
             Kind::State | Kind::Position if sequence > events.end => {
                 Err(invalid(format_args!("`{}` is ahead of the events", name.escape_debug())))
             }
-            // `finish` writes this note, and adds the present restore to it.
+            // Only keep this note for now. `finish` adds the present restore to it, and then writes it.
             Kind::State if is_restored_note(name) => {
                 self.origins = data.into();
                 Ok(())
@@ -169,6 +173,8 @@ impl Unpacker {
         }
     }
 
+    /// Takes the pipeline's definition from the second record. Fails if it is invalid, or names another
+    /// pipeline.
     fn set_definition(&mut self, record: Record<'_>) -> Result<(), Refusal> {
         if record.kind != Kind::Definition {
             return Err(invalid("the definition is missing"));
@@ -180,7 +186,8 @@ impl Unpacker {
                 definition.name.escape_debug()
             )));
         }
-        // This also rejects names that would escape the data directory.
+        // Check the pipeline's own settings, but not its stages. This also rejects a name that would escape
+        // the data directory.
         let problems = pipeline::own_problems(&definition);
         self.definition = Some(definition);
         if problems.is_empty() { Ok(()) } else { Err(Refusal::Wrong(problems)) }
@@ -193,6 +200,7 @@ impl Unpacker {
         let (Some(bounds), Some(definition)) = (self.bounds.take(), self.definition.take()) else {
             return Err(invalid("the definition is missing"));
         };
+        // If no record has followed the definition, the stream doesn't exist yet.
         let create = || Restore::new(&self.directory.join(STREAM), bounds.first);
         let mut stream = self.stream.take().map_or_else(create, Ok).map_err(failed)?;
         if stream.next_sequence() != bounds.next || self.dead_letters != bounds.dead_letters {
@@ -204,9 +212,12 @@ impl Unpacker {
                 self.dead_letters
             )));
         }
+        // Record which pipeline the events come from, and where its backup ends. The server needs that to
+        // tell whether this pipeline lacks an event that a reader got from the original.
         let restored = restored_note(&bounds.instance, bounds.next, &self.origins);
         stream.save_note(RESTORED_NOTE, restored.as_bytes()).map_err(failed)?;
-        // A service's log has no stages that an operator could start again.
+        // This note keeps the stages stopped until an operator starts them. A service's log doesn't get it,
+        // because it has no stages that an operator could start.
         if options.is_stopped && !crate::services::is_log(&definition) {
             stream.save_note(STAGES_NOTE, STOPPED).map_err(failed)?;
         }

@@ -20,6 +20,8 @@ impl utoipa::Modify for Token {
             .description(Some("A ticket for this pipeline, in place of a token."))
             .schema(Some(<String as utoipa::PartialSchema>::schema()))
             .build();
+        // `LINES` is the table of all routes. A route's `reach` says, among other things, whether a ticket
+        // can replace the token.
         let takes_ticket = |rule: &Rule| matches!(rule.reach, Reach::PipelineOrTicket | Reach::Service);
         for line in LINES.iter().filter(|line| line.method == "get" && takes_ticket(&line.rule)) {
             let operation = api.paths.paths.get_mut(line.path).and_then(|path| path.get.as_mut());
@@ -32,12 +34,15 @@ impl utoipa::Modify for Token {
     }
 }
 
-/// Adds the new names of keys, which the derived schemas lack.
+/// Adds the new names of renamed keys to the schemas. A renamed field or variant keeps its old name in Rust,
+/// and has the new one only as a serde alias, so the derived schemas lack it.
 pub(super) struct RenamedKeys;
 
 impl utoipa::Modify for RenamedKeys {
     fn modify(&self, api: &mut utoipa::openapi::OpenApi) {
         let schemas = &mut api.components.get_or_insert_default().schemas;
+        // `owner` names the type that has the key. A struct gets a second property, and an enum a second
+        // variant. The match returns the type's description, to which a note is added.
         for &(owner, old, new) in disruptor_api::renamed::KEYS {
             let description = match schemas.get_mut(owner) {
                 Some(RefOr::T(Schema::Object(object))) => {
@@ -62,6 +67,7 @@ fn rename_variant(variant: &RefOr<Schema>, old: &str, new: &str) -> Option<RefOr
     let RefOr::T(Schema::Object(mut object)) = variant.clone() else { return None };
     let value = object.properties.remove(old)?;
     object.properties.insert(new.to_owned(), value);
+    // A variant is an object with its name as the only key, as in `{"old": ...}`.
     object.required = vec![new.to_owned()];
     Some(RefOr::T(Schema::Object(object)))
 }
@@ -80,6 +86,7 @@ impl utoipa::Modify for AcceptJson {
             "schema": {"type": "string", "default": "application/json"},
         });
         for operation in api.paths.paths.values_mut().filter_map(|path| path.get.as_mut()) {
+            // Look up the media types of the 200 response in its JSON form, where a missing key gives `null`.
             let content = &serde_json::json!(operation.responses)["200"]["content"];
             if ["application/json", "application/x-ndjson"].iter().all(|media| content.get(media).is_some()) {
                 let header = serde_json::from_value(header.clone()).expect("a parameter");

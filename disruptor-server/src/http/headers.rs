@@ -37,7 +37,8 @@ pub(super) const WARNING: HeaderName = HeaderName::from_static("disruptor-warnin
 const NDJSON: &str = "application/x-ndjson";
 const EVENT_STREAM: &str = "text/event-stream";
 
-/// Returns the media ranges in `Accept`, each with its weight.
+/// Returns the media ranges in `Accept`, each with its weight, which is its `q` value. For example,
+/// `text/*;q=0.5` gives `("text/*", 0.5)`. A missing or invalid weight counts as 1.
 fn ranges(headers: &HeaderMap) -> impl Iterator<Item = (&str, f32)> {
     let values = headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok());
     values.flat_map(|value| value.split(',')).map(|range| {
@@ -60,8 +61,8 @@ fn weight(headers: &HeaderMap, media: &str) -> f32 {
     [media, "application/*", "*/*"].into_iter().find_map(|range| listed_weight(headers, range)).unwrap_or(0.0)
 }
 
-/// Whether a request names NDJSON, and doesn't rank JSON above it. Wildcards don't count, because their
-/// senders expect one JSON value.
+/// Whether the `Accept` header lists NDJSON by name, with a weight above 0 and at least that of JSON. A
+/// wildcard such as `*/*` doesn't ask for NDJSON, because its sender expects one JSON value.
 pub(super) fn wants_lines(headers: &HeaderMap) -> bool {
     let is_lines =
         |media: &str| [NDJSON, "application/ndjson"].iter().any(|it| media.eq_ignore_ascii_case(it));
@@ -83,7 +84,8 @@ pub(super) fn prefers_event_stream(headers: &HeaderMap, offers_json: bool) -> bo
     events_weight > 0.0 && events_weight >= ndjson_weight.max(json_weight)
 }
 
-/// Whether a request's body holds CloudEvents together with their attributes.
+/// Whether a request has CloudEvents in *structured mode*, where the body holds their attributes too. In
+/// binary mode, the attributes are headers.
 pub(super) fn is_structured(headers: &HeaderMap) -> bool {
     const PREFIX: &[u8] = b"application/cloudevents";
     let start = headers.get(CONTENT_TYPE).and_then(|media| media.as_bytes().get(..PREFIX.len()));

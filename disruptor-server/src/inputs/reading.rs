@@ -1,4 +1,8 @@
 //! Decodes a byte stream, and publishes its events.
+//!
+//! A file may be read more than once, for example after a restart. Each time is a *pass*. A later pass
+//! decodes again, but doesn't publish, the events that an earlier pass has published. A `Feed` publishes an
+//! input's events to its pipeline.
 
 use disruptor_api::{self as api, Form, Problem};
 use disruptor_decode::{ColumnType, DecimalMark, Decoder, Error, ErrorKind, Events, Format, Options};
@@ -29,6 +33,8 @@ pub(super) fn options(form: Option<Form>, csv: &api::CsvOptions, file: &str) -> 
 fn choose_format(form: Option<Form>, csv: &api::CsvOptions, file: &str) -> Format {
     let by_name = Format::of_file(file);
     let has_csv_options = *csv != api::CsvOptions::default();
+    // The API's enums are `non_exhaustive`, so the last arm is required. The lint above fails if a variant
+    // could reach it.
     match form {
         Some(Form::Text) => Format::Text,
         Some(Form::Csv) => Format::Csv,
@@ -115,8 +121,8 @@ impl Reading {
 
     /// Publishes the events that are complete.
     pub(super) fn publish(&mut self, feed: &mut Feed) -> Result<(), Stop> {
-        // Reserve the text's size three times: twice for the decoder's buffer, which may be half empty, and
-        // once for the journal's copy.
+        // Reserve memory from the server's budget, which may wait. It takes three times the buffered bytes:
+        // twice for the decoder's buffer, which may be half empty, and once for the journal's copy.
         self.buffers.resize(3 * self.decoder.buffered_bytes());
         let published = self.publish_complete(feed);
         // Now only the decoder's buffer counts.
@@ -141,6 +147,8 @@ impl Reading {
 
     /// Gets past a line that can't be decoded, or fails if that isn't allowed.
     fn pass_over_invalid(&mut self, error: Error, feed: &Feed) -> Result<(), Stop> {
+        // If some published events are still ahead, an earlier pass has got past this line, so it isn't
+        // reported here. A fatal error is always reported, because the decoder can't continue after it.
         let was_passed_before = self.events < self.published;
         if !was_passed_before || error.is_fatal {
             return self.skip_or_stop(error.is_fatal, with_formats(error).to_string(), feed);
@@ -164,8 +172,11 @@ impl Reading {
     /// Publishes events, and adds them to the counts and the checksum. That includes a rejected event if it
     /// is skipped.
     fn publish_new(&mut self, events: &Events, feed: &mut Feed) -> Result<(), Stop> {
+        // An event's id is `PREFIX/NUMBER`, where the number is the event's index in the source.
         let ids = self.id.as_deref().map(|prefix| Ids { prefix, next: self.events });
         let mut payloads = events.iter();
+        // `publish` waits until the events are on disk. It returns, in order, one outcome for each published
+        // batch and one for each rejected event.
         for outcome in feed.publish(events, ids, self.skips_errors)? {
             let count = match outcome {
                 Outcome::Published { events: count, .. } => count,
@@ -182,7 +193,8 @@ impl Reading {
         Ok(())
     }
 
-    /// Drops the complete events, because an earlier pass has published them.
+    /// Drops the decoder's complete events and invalid lines, to bring it back to the position that an
+    /// earlier pass has reached. This updates the checksum, but not `events`, which the caller restores.
     pub(super) fn discard(&mut self) -> Result<(), Stop> {
         for found in &mut self.decoder {
             match found {

@@ -1,4 +1,8 @@
 //! What a program says about its contract, and the test against a file.
+//!
+//! Each type of the contract is a *part* with a name, such as `input`. The fields of `Contract`, such as
+//! `input`, hold the schemas that a server publishes. `Contract::add` registers the schema that is stored
+//! with the data, and compared between builds. A `History` holds the stored schemas of all builds so far.
 
 use std::env;
 use std::fs;
@@ -20,6 +24,7 @@ fn as_json<T: JsonSchema>(direction: Direction) -> StoredType {
 
 /// Reads the types that a contract's file records. A missing file records none.
 fn read_history(file: &Path) -> Result<History, String> {
+    // `InvalidData` means that the file isn't UTF-8.
     let text = match fs::read_to_string(file) {
         Ok(text) => text,
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(History::default()),
@@ -57,7 +62,8 @@ impl<D: Declaration> Builder<D> {
         D::Input: AsRef<[u8]>,
     {
         self.config.contract.raw_input = Some(SchemaGenerator::subschema_for::<T>);
-        // Clients have written these bytes, so they may hold anything that `T` can read.
+        // Use the schema of what `T` can read, even when asked what it writes. Clients have written these
+        // bytes, so they may hold anything that `T` accepts.
         self.config.contract.add(RAW_INPUT, |_| as_json::<T>(Direction::Read));
         self
     }
@@ -85,6 +91,8 @@ impl<D: Declaration> Builder<D> {
         D: Keeps<S, STAGE>,
     {
         let name = format!("{STATE_PREFIX}{}", D::STAGES[STAGE].name);
+        // `layout` gives the order of the fields if the state is saved with the binary codec, and `None` for
+        // JSON.
         self.config.contract.add(&name, |direction| StoredType::of::<S>(S::layout(), direction));
         self
     }
@@ -123,6 +131,8 @@ impl<D: Declaration> Builder<D> {
         let mut updated = stored.clone();
         // In the file, the key of each part of the contract is simply the part's name.
         let key_of_part = str::to_owned;
+        // `admit` adds this build's types, and fails if they can't read an earlier type's data. A test has no
+        // stored data to try, so a return to an earlier type is judged by the schemas alone.
         updated.admit(&self.config.contract, key_of_part, Rollback::JudgedByTypes)?;
         if updated == stored {
             return Ok(());

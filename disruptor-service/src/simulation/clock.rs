@@ -1,8 +1,11 @@
 //! Finds a stage that compares the log's time with the real clock.
 //!
 //! Such a stage looks deterministic while all of its deadlines are far in the future, or far in the past. So
-//! the log is replayed at both extremes. If a result depends on the side, a bisection finds the date at which
-//! it flips. The log at that date then gives another result as real time passes, which proves the fault. A
+//! the log is replayed with its times shifted to both *sides* of the real clock: far into the past, and far
+//! into the future. If an entry's result differs between the sides, a bisection finds the log's date at which
+//! the result *flips* from one to the other.
+//!
+//! A log with a date just after that gives another result as real time passes, which proves the fault. A
 //! stage that compares with a fixed date flips too, but not with real time.
 
 use std::thread;
@@ -32,7 +35,8 @@ const MAX_MARGINS: u32 = 12;
 /// How many results that depend on the side are examined. Each can take `MAX_FLIP_DELAY`.
 const MAX_SUSPECTS: usize = 2;
 
-/// What is compared: everything, or only the sizes if the results contain times.
+/// Reduces an entry's results to a number, for comparing them. The first of `MEASURES` hashes their bytes.
+/// The second combines only their sizes, for results that contain times and so differ at every date.
 type Measure = fn(&Results) -> u64;
 const MEASURES: [Measure; 2] = [Results::hash, |results| {
     let outputs = results.outputs().map(|(_, encoded)| encoded.len());
@@ -45,7 +49,8 @@ fn now() -> i64 {
     nanos(SystemTime::now()).cast_signed()
 }
 
-/// Replays the first entries as if the log had begun at `start`. It stops at a failure.
+/// Replays the first `entries` entries as if the log had begun at `start`, in nanoseconds since 1970. Returns
+/// the results of each entry, up to the first failure.
 fn replay<D: Declaration>(checks: &Checks<D>, disk: &Disk, entries: usize, start: i64) -> Vec<Results> {
     let shift = start.saturating_sub_unsigned(disk.log[0].time);
     let Ok(mut replica) = checks.start_shifted(disk, None, shift) else { return Vec::new() };
@@ -147,13 +152,15 @@ impl Suspect {
     fn examine(&self, result: impl Fn(i64) -> Results) -> Result<(), Found> {
         let flip_offset = self.find_flip_offset(&result);
         for doublings in 0..MAX_MARGINS {
-            // Date the log so that it behaves as in the future for only `margin` longer. A stage that reads
-            // the real clock then flips while this function waits.
+            // Date the log `margin` after the flip. If a stage reads the real clock, the result is that of a
+            // log in the future for only `margin` longer, and then flips while this function waits.
             let margin = PRECISION_NANOS << doublings;
             let start = now() + flip_offset + margin;
             let before = result(start);
             if self.is_like_past(&before) {
-                // On a slow machine, the clock may catch up during the replay. Try a larger margin.
+                // The result has flipped already: on a slow machine, the replay may take longer than
+                // `margin`. Try a larger one. If none is large enough, nothing is proven, and the check
+                // passes.
                 continue;
             }
             let deadline = Instant::now() + MAX_FLIP_DELAY + Duration::from_nanos(margin.unsigned_abs());
@@ -200,6 +207,7 @@ impl Suspect {
     }
 }
 
+/// Returns the fault for an entry whose results have changed with real time.
 fn found(sequence: usize, before: &Results, after: &Results) -> Found {
     let before = before.show();
     let after = after.show();

@@ -1,5 +1,8 @@
 //! The operator's decisions. Every replay and every replica must follow these decisions, so they are stored
 //! in a note of the log, which is replicated.
+//!
+//! A decision either *skips* an input, a timer or an effect that has failed, or *accepts* a divergence. The
+//! leader writes hashes of its results to the log, and a divergence is a mismatch with those hashes.
 
 use std::collections::BTreeMap;
 
@@ -19,8 +22,9 @@ const FORMAT: u32 = 1;
 pub(crate) struct Decisions {
     format: u32,
     pub(crate) skips: Vec<Skip>,
-    /// True until a leader knows that the last skip is replicated. A new leader may undo such a skip, and
-    /// outputs that were written without the skipped call's would then stay. So no run starts meanwhile.
+    /// True until a leader knows that the last skip is replicated. No run starts meanwhile, because a new
+    /// leader may undo the skip. Outputs that were written in between would stay, and lack those of the
+    /// skipped call.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_tentative: bool,
     /// Hashes that were written to the log before this sequence aren't compared.
@@ -46,7 +50,8 @@ pub fn last_acceptance(log: &Stream) -> Result<Option<Sequence>, Failure> {
 impl Decisions {
     pub(crate) fn load(log: &impl Source) -> Result<Self, Failure> {
         let Some(note) = log.note(NOTE).map_err(Failure::storage)? else {
-            // Set `format` as `save` does. Otherwise a save without decisions would look like a new decision.
+            // Set `format` as `save` does. `has_new_decision` compares two results of `load`, and would
+            // otherwise mistake the first save of an empty note for a new decision.
             return Ok(Self { format: FORMAT, ..Self::default() });
         };
         let decisions = serde_json::from_slice::<Self>(&note).ok().filter(|it| it.format == FORMAT);
@@ -93,7 +98,8 @@ impl Decisions {
         self.unifies_outputs = true;
     }
 
-    /// Records the skip of an input that hasn't been tried.
+    /// Records the skip of an input that hasn't been tried, such as one that crashes the process. No stage
+    /// has reported a failure, so the skip names none.
     pub(crate) fn force_skip(&mut self, sequence: Sequence) {
         let reason = "the operator forced the skip".to_owned();
         self.skips.push(Skip { sequence, kind: FailureKind::Input, stage: None, reason });

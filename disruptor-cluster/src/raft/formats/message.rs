@@ -1,5 +1,9 @@
 //! What nodes say to each other, encoded with `postcard`. New variants go last, and a node refuses those that
 //! it doesn't know.
+//!
+//! A `History` is the id of a Raft log, and holds no events. It includes a *generation*, which grows whenever
+//! an operator makes one replica authoritative. A replica *comes from NATS* if its stream was replicated
+//! through NATS before the cluster migrated to Raft.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -193,8 +197,8 @@ impl Standing {
         }
     }
 
-    /// Whether the stream has contents that a new log must begin with. A replica that has lost its checkpoint
-    /// still has its events, but no longer knows where they come from.
+    /// Whether the stream has contents that a new Raft log must begin with. `past` alone can't tell: a
+    /// replica that has lost its checkpoint has `Past::Nothing`, but still has its events.
     pub(crate) fn has_past(&self) -> bool {
         self.past != Past::Nothing || self.committed > 0
     }
@@ -216,7 +220,8 @@ impl Past {
         if let Self::Raft(history) = self { Some(history) } else { None }
     }
 
-    /// Returns the last epoch on NATS, or 0. Raft's terms continue after it.
+    /// Returns the last epoch on NATS, or 0 if the stream doesn't come from NATS. NATS replication numbers
+    /// its leaders by epochs, and Raft's terms continue after the last one.
     pub(crate) fn nats_epoch(self) -> u64 {
         if let Self::Nats(rank) = self { rank.epoch } else { 0 }
     }

@@ -7,6 +7,14 @@
 //! For each group, the survivors first open even their damaged replicas, and get time to elect a leader. Only
 //! if they elect none does the [best survivor](best_survivor) begin a history of a later generation, which
 //! replaces all others. A group with a leader is left alone, so repeating a recovery is harmless.
+//!
+//! - A *group* is a Raft group. Each replicated stream has one, and so has the *list* of pipelines, whose key
+//!   is `Key::REGISTRY`.
+//! - A *history* is the id of a Raft log, and holds no events. It has the cluster's id and a *generation*.
+//! - A `Standing` is a replica's report about itself, such as its history and where its events end. A
+//!   *survey* is the request for it.
+//! - A `Site` is where a replica's files are. It exists even while the replica isn't open.
+//! - A leader *serves* if it accepts events.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -80,6 +88,7 @@ pub struct Survivor {
 }
 
 impl Replica {
+    /// Whether this replica is a leader that serves, or follows one that has said that it serves.
     fn knows_serving_leader(&self) -> bool {
         let follows_one =
             matches!(&*self.following.borrow(), Following::Leader { view, .. } if view.is_serving);
@@ -93,9 +102,13 @@ fn check_choice(key: &Key, all: &[Standing], best: &Standing) -> io::Result<()> 
     if *key == Key::REGISTRY {
         return Ok(());
     }
+    // In a migration from NATS to Raft, the replicas have only events from NATS. If another replica may have
+    // acknowledged some that `best` lacks, the operator must choose.
     if is_migrating(all) && all.iter().any(|it| it.may_exceed_on_nats(best)) {
         return Err(undecidable(key));
     }
+    // A replica that has lost its checkpoint doesn't know its generation. If it has more events than `best`,
+    // those may have been acknowledged, or replaced by an earlier recovery. Only the operator can tell.
     let Some(longer) = longer_of_unknown_generation(all, best) else { return Ok(()) };
     Err(io::Error::other(format!(
         "{key} ends at {} on `{}`, and at {} on `{}`, whose replica doesn't know which history it belongs \
@@ -129,6 +142,8 @@ impl Node {
     /// Whether a group has a leader that serves, or is about to. Raft may elect a replica that can't serve:
     /// for example, one of its consumers is damaged, and no other survivor has a current copy.
     fn is_served(&self, key: &Key, all: &[Standing]) -> bool {
+        // `is_ready` means that the replica could serve now. `is_led` means that a replica leads, and that no
+        // replica of another history leads too.
         let is_leader_ready = all.iter().any(|it| it.is_leader && it.is_ready);
         is_led(all) && (is_leader_ready || self.replica(key).is_ok_and(|it| it.knows_serving_leader()))
     }
@@ -152,6 +167,7 @@ impl Node {
         let Ok(Ok(reply)) = timeout(REPLY_TIMEOUT, peer.link.call(request).raw()).await else {
             return Err(silent());
         };
+        // `decode_reply` fails for a refusal, and for a reply that this version doesn't know.
         Ok(decode_reply(&reply).ok().map(|reply| (name.to_owned(), reply)))
     }
 
@@ -272,12 +288,14 @@ impl Node {
     fn may_have_replica(&self, key: &Key, name: &str) -> bool {
         let Ok(replica) = self.replica(key) else { return true };
         let Some(peer) = self.endpoint.peers.named(name) else { return true };
+        // If this replica knows no members yet, anyone may be one.
         let members = replica.members().all;
         members.is_empty() || members.values().any(|member| member.is_same_server(&peer.member))
     }
 
-    /// Has the survivors open their replicas, and returns their standings once they have had time for an
-    /// election. Fails if `describe_obstacle` still finds something after `HEALING_TIME`.
+    /// Tells this node and the survivors to open their replicas of a group, and returns the standings once
+    /// they have had time for an election. Fails if, after `HEALING_TIME`, a replica is still closed or the
+    /// elected one can't serve. If the group has a leader that serves, closed replicas don't matter.
     async fn open_all_replicas(&self, site: &Site, survivors: &Survivors) -> io::Result<Vec<Standing>> {
         let holders = self.request_opening(site, survivors).await?;
         let deadline = Instant::now() + HEALING_TIME;
@@ -295,13 +313,15 @@ impl Node {
     /// Tells this node and the survivors to open their replicas even if they must drop damaged parts, because
     /// a damaged replica may still have the most events. Returns the nodes whose replicas must open.
     async fn request_opening(&self, site: &Site, survivors: &Survivors) -> io::Result<Vec<String>> {
+        // To "give up" is to drop the damaged parts. This line allows it for this node's replica, and the
+        // request for the survivors' replicas.
         site.let_give_up();
         let accepted = self.ask_all(survivors, &Request::GiveUp(site.key.clone())).await?;
         let mut holders: Vec<_> = accepted.into_iter().map(|(name, _)| name).collect();
         holders.push(self.endpoint.settings.node.clone());
-        // Wait for the members that have refused, too. Their replicas may not have started yet, as after a
-        // disk error. Even a member that has lost its replica ends the wait: it opens an empty one once the
-        // list of pipelines has a leader.
+        // A survivor refuses if it has no `Site` for the group. If it is a member, wait for it anyway: its
+        // replica may not have started yet, as after a disk error. Even a member that has lost its replica
+        // opens an empty one, once the list of pipelines has a leader.
         holders.extend(survivors.iter().filter(|name| self.may_have_replica(&site.key, name)).cloned());
         Ok(holders)
     }
@@ -357,6 +377,7 @@ impl Node {
         let best = best_survivor(all).expect("this replica is one");
         check_choice(key, all, best)?;
         tracing::debug!(group = key.name, node = best.member.name, end = best.end, "chose a survivor");
+        // `resolve` orders a replica to reopen as the only voter of a new history. It doesn't wait for that.
         if best.replica == this.id {
             this.resolve(self).await?;
         } else {
@@ -403,7 +424,8 @@ impl Node {
 
     /// Adds to the plan `all` open replicas of a group that has no serving leader, and marks the best one.
     async fn plan_group(&self, key: &Key, mut all: Vec<Standing>, plan: &mut RecoveryPlan) -> io::Result<()> {
-        // A leader that can't serve would have to give up its log before it is replaced.
+        // If the group has a leader here, that leader can't serve. It would have to give up its log before it
+        // is replaced, so its log must not count in the choice.
         disregard_leaders_log(&mut all);
         self.check_lost(key, &plan.lost).await?;
         let Some(best) = best_survivor(&all) else {
@@ -411,8 +433,10 @@ impl Node {
             plan.has_closed = true;
             return Ok(());
         };
-        // A refusal tells the operator to resolve the pipeline, which needs the cluster's id. In a migration,
-        // only a recovery of the list gives it one, so the plan must not keep that from running.
+        // The errors of `check_choice` tell the operator to run `cluster resolve` for the pipeline, which
+        // needs the cluster's id. In a migration from NATS, the cluster gets its id only when the list of
+        // pipelines is recovered. So skip the check until then: a failed plan would keep that recovery from
+        // running.
         let must_recover_list_first = self.cluster_id().is_none() && is_migrating(&all);
         if !must_recover_list_first {
             check_choice(key, &all, best)?;
@@ -434,8 +458,8 @@ impl Node {
         let mut sites: Vec<_> = lock(&self.sites).values().filter_map(Weak::upgrade).collect();
         sites.retain(|site| groups.contains(&site.key));
         let mut results = Vec::new();
-        // A pipeline's history names its cluster. If the list has no history, as in a migration from NATS,
-        // only the list's recovery gives the cluster an id.
+        // Recover the list of pipelines first if the cluster has no id yet, as in a migration from NATS. The
+        // list's recovery gives the cluster an id, which each pipeline's new history must contain.
         if self.cluster_id().is_none()
             && let Some(index) = sites.iter().position(|site| site.key == Key::REGISTRY)
         {

@@ -1,4 +1,8 @@
-//! When the groups of a node wake up. With thousands of groups, timers of their own would cost a core.
+//! When the Raft groups of a node wake up. With thousands of groups, timers of their own would cost a core.
+//!
+//! In a *turn*, a group wakes up and polls its `Host`, the application that uses the replicated stream. A
+//! group is *active* for a short time after it has started or something has happened in it, and then gets
+//! frequent turns. Otherwise it is *idle*.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -42,13 +46,15 @@ impl Turns {
         Self { started: Instant::now(), groups: watch::Sender::default(), active_groups: AtomicU32::new(0) }
     }
 
-    /// Returns the next multiple of the interval, so that the timers of all groups share a wake-up.
+    /// Returns the time of a group's next turn: the next multiple of `interval` since the node's start. The
+    /// timers of all groups with this interval then share one wake-up.
     pub(crate) fn next(&self, interval: Duration) -> Instant {
         let now_millis = self.started.elapsed().as_millis() as u64;
         let interval_millis = interval.as_millis().max(1) as u64;
         self.started + Duration::from_millis((now_millis / interval_millis + 1) * interval_millis)
     }
 
+    /// Counts a group as active until the guard is dropped. `active_interval` grows with that count.
     pub(crate) fn count_as_active(&self) -> Active<'_> {
         // Relaxed: the count guards no other data.
         self.active_groups.fetch_add(1, Ordering::Relaxed);
@@ -60,7 +66,8 @@ impl Turns {
     pub(crate) fn active_interval(&self) -> Duration {
         // Relaxed: the count guards no other data.
         let active_groups = self.active_groups.load(Ordering::Relaxed);
-        // With powers of two, groups that have seen different counts still share their wake-ups.
+        // Round up to a power of two. Two groups may have read different counts, but the longer interval is
+        // then a multiple of the shorter, so they still share wake-ups.
         let factor = active_groups.div_ceil(ACTIVE_GROUPS_PER_INTERVAL).next_power_of_two();
         (TURN_INTERVAL * factor).min(MAX_ACTIVE_INTERVAL)
     }

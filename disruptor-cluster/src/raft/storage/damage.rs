@@ -1,5 +1,9 @@
 //! Examines a damaged replica's files, and takes the last resort on them. Nothing is erased. Everything here
 //! waits for the disk.
+//!
+//! The *last resort* drops the damaged part, when it can't be repaired from another replica. A `Site` is
+//! where a replica's files are. Its *checkpoint* is a file with the replica's id, and with the last entry of
+//! Raft's log that was applied to the stream's files.
 
 use std::io;
 use std::path::Path;
@@ -53,7 +57,8 @@ impl Site {
 
     /// Like `give_up`, for the timers.
     fn give_up_timers(&self, checkpoint: &Checkpoint, is_recovery: bool) -> io::Result<String> {
-        // A blank checkpoint means that nothing was applied, and that the stream has no known past.
+        // With a blank checkpoint, no entry was applied, and no events are known to be older than Raft's log.
+        // Applying the log then brings all timers back.
         let has_all_timers_in_log = checkpoint.is_blank();
         // In a recovery, the events must stay, because this replica may have the most events.
         if is_recovery || has_all_timers_in_log {
@@ -68,11 +73,14 @@ impl Site {
         // If the checkpoint is blank, nothing was applied, so the log brings the part back. The replica then
         // keeps its id and its log, which may have entries that a majority needs.
         if !checkpoint.is_blank() {
-            // Take a new id first, which gives up the vote. Only that shows later that a part is missing.
+            // Give the replica a new id, which takes away its vote. This must come first: once the part is
+            // moved aside, only the new id shows that something is missing.
             self.write_checkpoint(&checkpoint.renewed())?;
         }
-        // A witness is a marker that a file was written. If it stayed, the file would count as lost.
+        // The witness is an empty file beside `path`, which shows that `path` was written. If it stayed,
+        // `path` would count as lost.
         files::remove_witness(path)?;
+        // If the damage is that the part is missing, there is nothing to move.
         if !path.exists() {
             return Ok("does without it until it has caught up".to_owned());
         }
@@ -84,6 +92,8 @@ impl Site {
     fn cut(&self, may_lose_oldest: bool) -> io::Result<String> {
         let journal = self.directory.join("journal");
         let Some(truncation) = plan_truncation(&journal)? else { return self.begin_again() };
+        // A catch-up only appends, so it can't bring back the oldest events unless the stream is empty. Only
+        // an operator's recovery sets `may_lose_oldest`, because this replica may then have the most events.
         if lacks_oldest_events(&truncation) && !may_lose_oldest {
             return self.begin_again();
         }

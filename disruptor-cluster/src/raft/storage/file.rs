@@ -15,6 +15,7 @@ const FORMAT: u8 = 1;
 /// Replaces a file atomically. The file consists of a CRC-32C of all later bytes, one byte for the format's
 /// version, and the encoded value.
 pub(crate) fn write_file(path: &Path, value: &impl Serialize) -> io::Result<()> {
+    // `encode` appends to this buffer. The four zeros leave room for the checksum.
     let mut bytes = encode(value, vec![0, 0, 0, 0, FORMAT]);
     let checksum = crc32c::crc32c(&bytes[4..]);
     bytes[..4].copy_from_slice(&checksum.to_le_bytes());
@@ -32,6 +33,7 @@ pub(crate) fn read_file<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T
     if crc32c::crc32c(contents).to_le_bytes() != *checksum {
         return Err(damaged());
     }
+    // The checksum is right, so another value in the first byte is a later format, and not damage.
     match contents {
         [FORMAT, value @ ..] => postcard::from_bytes(value).map(Some).map_err(|_| damaged()),
         _ => {

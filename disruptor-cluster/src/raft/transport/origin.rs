@@ -10,6 +10,10 @@
 //! 2. The timers come before the events, because those may show that a timer has fired.
 //! 3. The consumers are fetched next, but written last, after the events and dead letters that the leader has
 //!    added meanwhile. So no position passes anything that the replica lacks.
+//!
+//! The *origin* is the leader from which this replica copies, and a `Call` is a request to it. `machine` is
+//! this replica's own state machine, which has its stream. `machine.unblock` runs a job on a thread that may
+//! wait for the disk. A *page* is the events in one reply.
 
 use std::io;
 use std::sync::Arc;
@@ -40,6 +44,8 @@ pub(crate) struct Origin {
 }
 
 impl Origin {
+    /// Sends a request to the leader's replica, and returns the future of its reply. `history` is the id of
+    /// the Raft log to which the request belongs.
     fn send(&self, call: Call) -> Pending {
         self.link.call(&Request::Group(self.key.clone(), Some(self.history), call))
     }
@@ -59,8 +65,8 @@ impl Origin {
         }
     }
 
-    /// Returns once the origin no longer leads, or can't be reached. This asks with a survey, to which the
-    /// origin can respond even while its disk hangs.
+    /// Returns once the origin no longer leads, or can't be reached. This asks with a survey, a request for a
+    /// replica's status, to which the origin can respond even while its disk hangs.
     async fn wait_until_deposed(&self) {
         loop {
             tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
@@ -82,6 +88,7 @@ impl Origin {
     ) -> io::Result<T> {
         let reply = self.call(Call::Fetch(fetch)).await?;
         let decode_and_run = move |machine: &Shared| {
+            // This replica may have been closed while the reply was on its way.
             if machine.state().is_closed {
                 return Err(closed());
             }
@@ -100,14 +107,17 @@ impl Origin {
         self.fetch(machine, Fetch::Events(0, FEWEST_BYTES), start_of_page).await
     }
 
-    /// Whether the leader's stream continues this replica's, so that the replica can keep its events. If
-    /// `salvaged` is given, the leader must also have those events of a former log.
+    /// Whether the leader's stream continues this replica's, so that the replica can keep its events.
+    ///
+    /// `salvaged` describes the last event in a Raft log that this replica had before it started over with a
+    /// new id. If it is given, the leader must have that event too.
     pub(crate) async fn continues(
         &self,
         machine: &Machine,
         salvaged: Option<SalvagedEnd>,
     ) -> io::Result<bool> {
-        // Wait until the leader has applied all committed events, which a new leader may not have done yet.
+        // The leader replies to `ReadIndex` once it has applied all committed events, which a new leader may
+        // not have done yet. The reply is decoded only to fail if it is a refusal.
         decode_reply(&self.call(Call::ReadIndex).await?)?;
         if let Some(salvaged) = salvaged
             && !self.has_salvaged_events(machine, salvaged).await?
@@ -118,7 +128,8 @@ impl Origin {
         if end == 0 {
             return Ok(true);
         }
-        // A copy only appends, so it couldn't add older events in front of this replica's.
+        // If the leader has older events than this replica, the replica must start again with an empty
+        // stream: a copy only appends, so it couldn't add them in front.
         if self.has_older_events(machine).await? {
             return Ok(false);
         }
@@ -166,7 +177,9 @@ impl Origin {
     pub(crate) async fn copy_to(&self, machine: &Machine) -> io::Result<()> {
         let oldest = self.first_sequence(machine).await?;
         tracing::debug!(group = self.key.name, oldest, "copying the leader's stream");
+        // Mark the stream as partial, so that a crash can't leave an unfinished copy that looks complete.
         machine.unblock(Shared::begin_catch_up).await?;
+        // Copy the timers before the events, because an event may show that a timer has fired.
         if Self::needs_old_timers(machine, oldest).await? {
             self.copy_timers(machine).await?;
         }
@@ -189,6 +202,8 @@ impl Origin {
         Ok(is_empty && leader_has_removed_events)
     }
 
+    /// Copies the leader's pending timers whose events retention has removed. All other timers come with
+    /// their events.
     async fn copy_timers(&self, machine: &Machine) -> io::Result<()> {
         let add = |machine: &Shared, reply| {
             let Reply::Timers(timers) = reply else { return Err(unexpected()) };
@@ -197,13 +212,17 @@ impl Origin {
         self.fetch(machine, Fetch::Timers, add).await
     }
 
+    /// Returns the names, positions and saved states of the leader's consumers, without storing them.
     async fn fetch_consumers(&self, machine: &Machine) -> io::Result<Consumers> {
+        // A fingerprint identifies a saved state that this replica has. The leader leaves those states out.
         let known = machine.unblock(Shared::fingerprints).await?;
         let take =
             |_: &Shared, reply| if let Reply::Consumers(it) = reply { Ok(it) } else { Err(unexpected()) };
         self.fetch(machine, Fetch::Consumers(known), take).await
     }
 
+    /// Fetches all the leader's dead letters, until a reply is empty. `add_dead_letter` skips those that this
+    /// replica has already.
     async fn copy_dead_letters(&self, machine: &Machine) -> io::Result<()> {
         let add = |machine: &Shared, reply| {
             let Reply::DeadLetters(letters) = reply else { return Err(unexpected()) };
@@ -226,6 +245,8 @@ impl Origin {
     async fn copy_events(&self, machine: &Machine, oldest: Sequence) -> io::Result<()> {
         let add = move |machine: &Shared, reply| {
             let Reply::Events(Events(batch), leader_end) = reply else { return Err(unexpected()) };
+            // `installing` holds the end of the leader's events during a copy, for reporting this replica's
+            // lag.
             machine.state().installing = Some(leader_end);
             machine.add_page(&batch, oldest)?;
             Ok(batch.end() >= leader_end)

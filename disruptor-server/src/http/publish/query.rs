@@ -52,7 +52,8 @@ pub(in crate::http) struct PublishQuery {
 }
 
 impl PublishQuery {
-    /// Returns the CSV options, if the request asks for CSV.
+    /// Returns the decoder's options for a CSV table, or `None` if the query lacks `format=csv`. An error is
+    /// the message for the client.
     pub(super) fn table(&self) -> Result<Option<Options>, String> {
         match self.format.as_deref() {
             Some("csv") => {}
@@ -63,6 +64,8 @@ impl PublishQuery {
             None => return Err("`separator`, `decimal` and `types` need `format=csv`".to_owned()),
         }
         let mut options = Options::new(Format::Csv);
+        // With `Syntax::Query`, hints in errors show an option as a query parameter, such as
+        // `&decimal=comma`.
         options.csv = CsvOptions::new(Syntax::Query);
         if let Some(separator) = &self.separator {
             options.csv.set_separator(separator)?;

@@ -39,6 +39,7 @@ fn with_hyper(input: &[u8]) -> Vec<Parsed> {
         Ok::<_, Infallible>(Response::new(Empty::<Bytes>::new()))
     });
     let stream = TokioIo::new(tokio::io::join(input, tokio::io::sink()));
+    // With `half_close`, hyper still handles the requests that it has read when the input ends.
     let mut connection = Box::pin(http1::Builder::new().half_close(true).serve_connection(stream, service));
     // The input never blocks, so polling in a loop needs no runtime. The generous limit only prevents a hang.
     let max_polls = input.len() + 16;
@@ -48,7 +49,8 @@ fn with_hyper(input: &[u8]) -> Vec<Parsed> {
     requests.into_inner()
 }
 
-/// Returns the requests that the fast path handles, and the remaining bytes, which are passed to hyper.
+/// Gives `input` to the fast path's parser, `chunk_bytes` at a time. Returns the requests that the fast path
+/// takes, and the remaining bytes, which a server would pass to hyper.
 fn with_fast_path(input: &[u8], chunk_bytes: usize) -> (Vec<Parsed>, Vec<u8>) {
     let mut requests = Vec::new();
     let mut read = BytesMut::new();

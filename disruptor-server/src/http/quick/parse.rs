@@ -28,6 +28,8 @@ pub(super) fn take_request(read: &mut BytesMut) -> Result<Option<Request<Bytes>>
     if read.is_empty() {
         return Ok(None);
     }
+    // `head` starts without room for headers. The parser puts them into `header_slots`, which needn't be
+    // initialized.
     let mut header_slots = [const { MaybeUninit::uninit() }; MAX_HEADERS];
     let mut head = httparse::Request::new(&mut []);
     let head_bytes = match head.parse_with_uninit_headers(read, &mut header_slots) {
@@ -36,9 +38,12 @@ pub(super) fn take_request(read: &mut BytesMut) -> Result<Option<Request<Bytes>>
         _ => return Err(Unusual),
     };
     let body_bytes = check_head(&head, head_bytes)?;
+    // The request must own its path and its header values. One copy of the head serves them all, and leaves
+    // `read` intact in case the request goes to hyper after all.
     let copy = HeadCopy::new(&read[..head_bytes]);
     let headers = to_map(head.headers, &copy).ok_or(Unusual)?;
-    // Acks for NDJSON lines are streamed, which the fast path doesn't support.
+    // A client that asks for NDJSON gets its acknowledgements as a streamed response, which the fast path
+    // can't send.
     if wants_lines(&headers) {
         return Err(Unusual);
     }
@@ -57,6 +62,8 @@ pub(super) fn take_request(read: &mut BytesMut) -> Result<Option<Request<Bytes>>
 #[inline]
 fn check_head(head: &httparse::Request<'_, '_>, head_bytes: usize) -> Result<usize, Unusual> {
     let path = head.path.unwrap_or_default();
+    // `find_pipeline` matches a publish request, and `find_route` a call or a query of a service. Neither
+    // matches a path with a query string.
     let is_known = find_pipeline(path).is_some() || find_route(path).is_some();
     let is_http_1_1 = head.version == Some(1);
     if head.method != Some("POST") || !is_http_1_1 || !is_known {
@@ -94,6 +101,7 @@ impl HeadCopy {
     /// Takes a slice of the original head, and returns the same range of the copy, without copying it again.
     #[inline]
     fn share(&self, part: &[u8]) -> Bytes {
+        // An empty slice may point anywhere, so its address gives no offset.
         if part.is_empty() {
             return Bytes::new();
         }
@@ -107,6 +115,7 @@ fn body_length(headers: &[httparse::Header<'_>]) -> Option<usize> {
     let mut lengths =
         headers.iter().filter(|header| header.name.eq_ignore_ascii_case(CONTENT_LENGTH.as_str()));
     let digits = lengths.next()?.value;
+    // Check the digits first, because `parse` would also accept a sign, as in `+2`.
     if lengths.next().is_some() || !digits.iter().all(u8::is_ascii_digit) {
         return None;
     }

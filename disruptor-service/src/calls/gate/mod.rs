@@ -11,6 +11,9 @@
 //!   waits for a [change](Gate::changed).
 //! - A call doesn't overtake a scheduled call that was due when it arrived.
 //!
+//! This gate isn't one of a ring's gates. A *scheduled call* is one that a timer of the service makes. A
+//! *run* of the service starts with a recovery, and ends with a failure or a stop.
+//!
 //! The supervisor opens the gate in two steps once its run is live: [`Gate::connect`] for the service's own
 //! entries, and [`Gate::accept_calls`] for clients. It closes the gate in the opposite order.
 //!
@@ -69,7 +72,8 @@ struct Inner<R> {
     is_log_full: bool,
     /// The time of the last call that was published with the hash of its body.
     hashed_at: SystemTime,
-    /// The receipt of the last entry that can change a state: a call, a tick, or that of a session.
+    /// The receipt of the last entry that can change a state, such as the service's own call, a tick, or that
+    /// of a session. Clients' calls are in `last` instead.
     last_change: Option<Receipt>,
     /// The [`kept_end`] of the last lost receipt that was removed from `last`.
     end_before_loss: Sequence,
@@ -126,7 +130,10 @@ impl<R> Inner<R> {
         let messages = (entries.iter().zip(&encoded))
             .map(|(entry, (kind, payload))| message(payload, entry.caller()).kind(kind.unwrap_or_default()));
         let published = self.log.as_mut().ok_or(CallError::Closed)?.try_publish_batch(messages);
+        // `note_room` remembers whether the log was full, for `retry_interval`.
         let receipt = self.note_room(published)?;
+        // These entries can change a state, and so cancel scheduled calls. `append_scheduled` checks
+        // `last_change` for that.
         self.last_change = Some(receipt.clone());
         Ok(receipt)
     }
@@ -160,7 +167,8 @@ impl<R> Inner<R> {
     /// Returns whether there was one.
     fn take_lost_receipt(&mut self) -> bool {
         if let Some(lost_call) = self.last.take_if(|last| last.is_lost()) {
-            // `changes_end` uses `last`, so keep what it needs from this receipt.
+            // `changes_end` needs the sequence after the last call that the log has kept, and normally gets
+            // it from `last`. Save that sequence, because `last` is now empty.
             self.end_before_loss = kept_end(&lost_call);
             return true;
         }
@@ -169,7 +177,8 @@ impl<R> Inner<R> {
         lost_for_connection.is_some()
     }
 
-    /// Passes on the result of publishing, and remembers whether the log had room.
+    /// Passes on the result of publishing, and remembers whether the log was full. If it was, refused callers
+    /// retry after `FULL_LOG_RETRY_INTERVAL`, because nothing tells them when the log has room.
     #[inline]
     fn note_room<T>(&mut self, published: Result<T, PublishError>) -> Result<T, CallError> {
         self.is_log_full = matches!(published, Err(PublishError::Full));
@@ -217,6 +226,7 @@ impl<R> Gate<R> {
         receipt.sequence() >= self.processed() && !receipt.is_lost()
     }
 
+    /// Records that every entry below `next` has passed the collector, and wakes all who wait for a change.
     pub(crate) fn set_processed(&self, next: Sequence) {
         // Release: pairs with the Acquire in `processed`.
         self.processed.store(next, Ordering::Release);
@@ -228,10 +238,12 @@ impl<R> Gate<R> {
     pub(crate) fn connect(&self, log: &Stream, call_due: u64) {
         let mut inner = lock(&self.inner);
         inner.call_due = call_due;
+        // The gate outlives a run, so forget the entries of the previous one.
         inner.scheduled = None;
         inner.last_change = None;
         inner.end_before_loss = 0;
         inner.log = Some(log.publisher());
+        // `ring_size` is how many events the log's queue holds. The log may get that far ahead of the stages.
         inner.max_in_flight = log.ring_size();
     }
 
@@ -241,7 +253,8 @@ impl<R> Gate<R> {
         inner.accepts_calls = accepts;
     }
 
-    /// Makes clients' calls fail with this error. `None` admits their calls again.
+    /// Makes clients' calls fail with this error. `None` admits their calls again. A change wakes the callers
+    /// that are waiting to be admitted, so that they try again.
     pub(crate) fn refuse_clients(&self, refusal: Option<CallError>) {
         let mut inner = lock(&self.inner);
         if inner.refusal != refusal {
@@ -251,13 +264,13 @@ impl<R> Gate<R> {
         }
     }
 
-    /// Keeps the entries of channels out of the log until this time, or admits them again for `None`.
+    /// For a backup, keeps the entries of channels out of the log until this time. `None` admits them again.
     pub(crate) fn hold_channels(&self, until: Option<Instant>) {
         lock(&self.inner).channels_held_until = until;
         self.changed.notify(usize::MAX);
     }
 
-    /// Rejects all further entries.
+    /// Rejects all further entries, and closes the clients' connections.
     pub(crate) fn disconnect(&self) {
         let mut inner = lock(&self.inner);
         inner.log = None;
@@ -278,6 +291,7 @@ impl<R> Gate<R> {
     /// `refused` is that call's sequence.
     pub(crate) fn interrupt(&self, reason: &dyn std::fmt::Display, refused: Option<Sequence>) {
         let mut inner = lock(&self.inner);
+        // The collector took the abandoned callers earlier, so they come first in the order of sequences.
         let mut callers = std::mem::replace(&mut inner.abandoned, Callers::new());
         callers.append(&mut inner.callers);
         drop(inner);
@@ -301,7 +315,8 @@ impl<R> Gate<R> {
     /// waiting. The collector must then run, so that it fails those callers.
     pub(crate) fn tend_callers(&self) -> bool {
         let mut inner = lock(&self.inner);
-        // The latest calls share a block of answers, and sealing that block starts their timeouts.
+        // Consecutive single calls share one *block*, which holds all their answers. Their timeouts start
+        // only when the block is sealed, after which no call can join it.
         inner.callers.seal();
         inner.take_lost_receipt()
     }
@@ -332,7 +347,8 @@ impl<R> Future for Changed<R> {
         if Pin::new(&mut self.listener).poll(context).is_ready() {
             return Poll::Ready(());
         }
-        // While the log is full, the wait also ends after the retry interval, even without a change.
+        // Nothing notifies `listener` when a full log has room again. So in that case, the wait also ends
+        // after the retry interval.
         if self.delay.is_none() {
             self.delay = self.gate.retry_interval().map(Delay::new);
         }
