@@ -36,6 +36,7 @@ impl WaitStrategy {
     #[must_use]
     pub fn idle(self, polls: u32) -> Idle {
         match self {
+            // Both blocking strategies park the thread until it is woken, without a timeout.
             Self::Blocking | Self::LiteBlocking => Idle::Park(None),
             Self::PhasedBackoff => <PhasedBackoff>::default().idle(polls),
             Self::Sleeping => Sleeping::default().idle(polls),

@@ -1,5 +1,9 @@
 //! Sends a journal's intact events to a damaged replica. This needs no leader, and the journal may be damaged
 //! elsewhere, and open or closed.
+//!
+//! The damaged replica finds the others with a *roll call*: a request to all nodes, to which each node with a
+//! replica responds with its name. It then fetches events as a *download*: a response that the sender keeps
+//! in memory, and sends in *parts* that each fit into a NATS message.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -29,6 +33,7 @@ pub(super) async fn find_others(rpc: &Rpc, own_name: &str) -> Vec<Rpc> {
 /// once a subscription has failed or ended.
 pub(super) async fn respond(cluster: Arc<Nats>, rpc: Rpc, journal: PathBuf) -> Option<()> {
     let name = &cluster.settings().node;
+    // Subscribe to the requests that are addressed to this node by its name.
     let mut requests = rpc.to_node(name).subscribe_asks().await.ok()?;
     let mut roll_calls = rpc.subscribe_roll_calls().await.ok()?;
     let mut downloads = Downloads::default();
@@ -51,8 +56,8 @@ pub(super) async fn respond(cluster: Arc<Nats>, rpc: Rpc, journal: PathBuf) -> O
     }
 }
 
-/// Returns the part of a download that a request asks for: the first part of the journal's intact events, or
-/// a later part. Returns `None` for an unknown part, and for any other request.
+/// Returns the response to a request. `Stored` begins a download of the journal's intact events, and gets its
+/// first part. `Part` gets a later part. Returns `None` for an unknown part, and for any other request.
 async fn next_part(
     request: &[u8],
     journal: &Path,
@@ -62,11 +67,12 @@ async fn next_part(
     downloads.forget_old();
     let (ask, _) = rpc::decode_both::<Ask, ()>(request)?;
     match ask {
-        // The term is ignored, because the damaged replica checks by itself that the events belong to its
-        // history.
+        // The request also names a leader's term. That is ignored, because the damaged replica checks by
+        // itself that the events belong to its history.
         Ask::Stored { from, .. } => {
             let journal = journal.to_path_buf();
-            // An empty response lets the other replica ask the next node at once.
+            // If the journal can't be read, respond with no events. The damaged replica then asks the next
+            // node at once, instead of waiting for a timeout.
             let events = unblock(move || salvage_events(&journal, from)).await.unwrap_or_default();
             downloads.begin(Encoder::default().events(&events).into(), part_bytes)
         }

@@ -1,4 +1,8 @@
 //! Publishing messages of the user's own type.
+//!
+//! While the ring is full, publishers wait for slots in two *lanes*, urgent and normal, which take turns. The
+//! lanes are *used* only once the engine has an urgent publisher or is stopping. Until then, publishers
+//! bypass them. A stopping engine *closes* the lanes, which rejects all messages except those of its agents.
 
 use std::fmt;
 use std::sync::Arc;
@@ -130,6 +134,7 @@ impl<M: MessageType> TypedPublisher<M> {
         } else {
             self.target.try_publish(self.lane, &mut message, Message::default())
         };
+        // A failed attempt leaves the message in its `Option`.
         result.map_err(|error| Refused { message: message.expect("it wasn't published"), error })
     }
 
@@ -160,18 +165,24 @@ impl<M: MessageType> TypedPublisher<M> {
         }
     }
 
-    /// Publishes on behalf of an agent. Agents never block and don't use lanes. Consumes the message only if
-    /// it is published.
+    /// Publishes a message that an agent sends while it handles another one, which `origin` describes. Agents
+    /// never block and don't use lanes, so this fails if the ring is full. The message stays in its `Option`
+    /// after an error.
     pub(super) fn publish_for(
         &mut self,
         message: &mut Option<M>,
         origin: &Origin<'_>,
     ) -> Result<Receipt, PublishError> {
         match &mut self.target {
+            // `due` delays the message, and only a durable engine can do that.
             Target::Memory(_) if origin.due.is_some() => Err(PublishError::InMemory),
             Target::Memory(memory) => memory.try_publish(message, Some(&origin.root)),
             Target::Durable(stream) => {
                 let Origin { agent, cause, index, root, due } = origin;
+                // `cause` is the sequence of the handled message, and `index` counts what the agent has
+                // already published for it. If the agent handles that message again, it produces the same
+                // ids, so the stream drops the duplicates. `root` is the first message in the chain of
+                // causes.
                 let id = format!("agent/{agent}/{cause}/{index}");
                 let causation = cause.to_string();
                 let envelope = Message {
@@ -194,7 +205,7 @@ impl<M: MessageType> TypedPublisher<M> {
     /// slots in two lanes, urgent and normal, which take turns.
     fn publish_in_lane(&mut self, message: M, envelope: Message<'_>) -> Result<Receipt, PublishError> {
         let Self { target, lanes, lane, .. } = self;
-        // Unless there are turns to take, a stream can wait for room by itself.
+        // While the lanes aren't used, a durable engine's stream does the waiting for room itself.
         let may_skip_lanes = !lanes.are_used();
         if may_skip_lanes && let Target::Durable(stream) = target {
             return stream.publish(&message, envelope);
@@ -211,7 +222,8 @@ impl<M: MessageType> TypedPublisher<M> {
         envelope: Message<'_>,
     ) -> Result<Receipt, PublishError> {
         let Self { target, lanes, lane, .. } = self;
-        // Unless there are turns to take, or the engine is stopping, a stream can wait for room by itself.
+        // While the lanes are neither used nor closed, a durable engine's stream does the waiting for room
+        // itself.
         let may_skip_lanes = !lanes.are_used() && !lanes.is_closed();
         if may_skip_lanes && let Target::Durable(StreamPublisher { publisher, codec, buffer }) = target {
             let payload = (codec.encode)(buffer, &message).map_err(not_encoded)?;
@@ -295,6 +307,8 @@ impl<M> StreamPublisher<M> {
     }
 
     fn publish_batch(&mut self, messages: impl Iterator<Item = M>) -> Result<Option<Receipt>, PublishError> {
+        // The stream needs all payloads at once, but each encoding overwrites `self.buffer`. So copy them
+        // into `bytes`, and note where each one ends.
         let mut bytes = Vec::new();
         let mut ends = Vec::new();
         for message in messages {

@@ -6,6 +6,11 @@
 //!   [`Cluster::halt`] waits until its last thread has exited.
 //! - Only [`Cluster::erase`] removes a replica, and only after the list has stored the tombstone. A replica
 //!   that is merely in the way is moved aside.
+//!
+//! *The list* is the cluster's shared list of pipelines. A *tombstone* in it says that the pipeline with a
+//! certain id was deleted. A replica's *record* is this server's copy of the pipeline's entry in the list,
+//! with a few local flags. In each *round*, this server makes its replicas match the list. The *change lock*
+//! lets only one thread at a time create, change or delete pipelines.
 
 use std::sync::{Arc, Weak};
 use std::thread;
@@ -27,7 +32,7 @@ use crate::util::{lock, log};
 pub(super) const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Cluster {
-    /// Whether this server has a local pipeline with this name.
+    /// Whether this server has a pipeline with this name that is local, that is, not replicated.
     pub(super) fn has_local(&self, name: &str) -> bool {
         !self.has(name) && is_local(&self.pipelines.directory().join(name))
     }
@@ -38,6 +43,8 @@ impl Cluster {
         let hosted = self.pipelines.get(name);
         let mut replicas = lock(&self.replicas);
         let replica = replicas.get_mut(name)?;
+        // The flag reaches the list through this record. It keeps an empty replica from starting a new
+        // history.
         replica.record.listing.has_events |= hosted.is_some_and(|it| it.pipeline.stream().committed() > 0);
         Some(replica.record.clone())
     }
@@ -50,6 +57,7 @@ impl Cluster {
         }
     }
 
+    /// Writes a replica's record to disk, unless it is unchanged since the last successful write.
     fn save_record(&self, name: &str) {
         let Some(record) = self.record(name) else { return };
         let is_saved = lock(&self.replicas).get(name).is_some_and(|it| it.saved.as_ref() == Some(&record));
@@ -70,6 +78,7 @@ impl Cluster {
     pub(super) fn follow(&self, name: &str, record: Record) -> Result<(), Refusal> {
         let is_redefined =
             self.record(name).is_some_and(|known| known.listing.definition != record.listing.definition);
+        // Read the role before the replication stops. A leader asks to lead again after its restart.
         let stops_as_leader = is_redefined && self.leads(name);
         if is_redefined {
             // The stream's options may have changed, so it is opened again.
@@ -86,8 +95,8 @@ impl Cluster {
     fn put_record(&self, name: &str, record: Record) -> bool {
         let mut replicas = lock(&self.replicas);
         let replica = replicas.entry(name.to_owned()).or_insert_with(|| Replica::new(record.clone()));
-        // Keep the current `is_promoted`. A promotion doesn't take the change lock, so the flag may have
-        // changed since `record` was read.
+        // Keep the current `is_promoted`, which says that an operator has chosen this server to lead. A
+        // promotion doesn't take the change lock, so the flag may have changed since `record` was read.
         replica.record = Record { is_promoted: replica.record.is_promoted, ..record };
         replica.replication.is_some()
     }
@@ -110,8 +119,8 @@ impl Cluster {
             }
         };
         if has_led {
-            // Servers on NATS, and those of an earlier release, don't wait for a restarting leader, and may
-            // have taken over.
+            // Ask for the leadership back. Servers on NATS, and those of an earlier release, don't wait for a
+            // restarting leader, and may have taken over.
             replication.ask_to_lead(HANDOVER_TIMEOUT);
         }
         let mut replicas = lock(&self.replicas);
@@ -145,6 +154,8 @@ impl Cluster {
             _ => replication::Consistency::Quorum,
         };
         let pipelines = Arc::clone(&self.pipelines);
+        // The replication thread calls `program` to serve the stream as a pipeline, and to run its stages
+        // while this server leads.
         let program = Program {
             service: definition
                 .service
@@ -183,6 +194,7 @@ impl Cluster {
         let thread = replica.thread.clone();
         drop(replicas);
 
+        // The handover may take `limit`, and the thread then gets `HANDOVER_TIMEOUT` to exit.
         let deadline = Instant::now() + limit + HANDOVER_TIMEOUT;
         if let Some(replication) = replication {
             // The replication only has to stop. It doesn't matter here whether the handover succeeded.
@@ -200,6 +212,7 @@ impl Cluster {
         lock(&self.tombstones).add([(name.to_owned(), id)]);
         if self.record(name).is_some_and(|own| own.listing.id == id) {
             if let Some(hosted) = self.pipelines.get(name) {
+                // Mark the deletion before the stream closes, so that its readers can tell why it has closed.
                 hosted.deletion.begin();
             }
             self.halt(name, Duration::ZERO)?;
@@ -228,6 +241,7 @@ impl Cluster {
                 moved.display()
             ));
         }
+        // Drop any recorded failure to open the pipeline, and then the replica itself.
         self.pipelines.forget(name);
         self.forget(name);
         Ok(())
@@ -237,8 +251,8 @@ impl Cluster {
     pub(super) fn forget(&self, name: &str) {
         let mut replicas = lock(&self.replicas);
         replicas.remove(name);
-        // Unregister while holding the lock. `register` holds the same lock, so it can't announce this
-        // pipeline again afterwards.
+        // Unregister while holding the lock. `register` gossips this server's replicas under the same lock,
+        // so it can't announce this pipeline again afterwards.
         self.membership.unregister(name);
     }
 }

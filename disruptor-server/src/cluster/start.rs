@@ -1,4 +1,9 @@
 //! Joins the cluster, opens this server's replicas, and starts the threads that look after them.
+//!
+//! The *seeds* are the configured gossip addresses of other servers. To *declare* a pipeline is to add it to
+//! the cluster's list of pipelines. A replica's *record* is this server's copy of the pipeline's entry in
+//! that list, and a *tombstone* says that a pipeline was deleted. The *change lock* lets only one thread at a
+//! time create, change or delete pipelines.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -36,6 +41,7 @@ impl Cluster {
         let data = pipelines.directory();
         let records = Record::read_all(data).map_err(|error| unreadable(data, error))?;
         let tombstones = Tombstones::read(data).map_err(|error| unreadable(data, error))?;
+        // On Raft, `start_backend` changes the settings, so that gossip uses the same addresses as Raft.
         let mut settings = settings.clone();
         let backend = start_backend(&mut settings, options, url, data)?;
         let join_timeout = join_timeout(&settings, &backend);
@@ -59,8 +65,9 @@ impl Cluster {
         });
         cluster.connect_pipelines();
 
-        // Another server's announcement of a pipeline must wait until the replicas on disk are known, or it
-        // would start one of them twice, or start another pipeline in its directory.
+        // From `serve` on, other servers can announce pipelines to this one. The change lock makes them wait
+        // until the replicas on disk are known. Otherwise an announcement could start one of these replicas
+        // twice, or start another pipeline in its directory.
         let one_at_a_time = cluster.pipelines.lock_changes();
         dispatch::serve(&cluster).map_err(failed)?;
         cluster.open_replicas(records)?;
@@ -97,26 +104,30 @@ impl Cluster {
         Ok(())
     }
 
-    /// Records why each replica isn't open yet. This replaces the reason that `find_replicas` has recorded
-    /// before the cluster started, which is that the server has no cluster.
+    /// Updates the error that clients get for each replica that isn't open yet. Before the cluster started,
+    /// `find_replicas` has recorded each replica as a failure, with the reason that the server has no
+    /// cluster.
     fn explain_unopened_replicas(&self, records: &BTreeMap<String, Record>) {
         for name in self.pipelines.failures().into_keys() {
             if is_replica(&self.pipelines.directory().join(&name)) {
+                // The record holds the pipeline's id in the cluster, so a replica without a record can't be
+                // opened.
                 let has_id = records.contains_key(&name);
                 self.pipelines.fail(&name, vec![unopened(has_id)]);
             }
         }
     }
 
-    /// Starts the cluster's threads: one that gossips, one that probes the disk, one for each service, and
-    /// one that follows the cluster's list of pipelines. The last waits up to `join_timeout` for another
-    /// server before it declares this server's pipelines.
+    /// Starts the cluster's threads: one that gossips this server's roles and spreads the leaders, one that
+    /// probes the disk, one for each service that checks its outputs, and one that follows the cluster's list
+    /// of pipelines. The last waits up to `join_timeout` for another server before it declares this server's
+    /// pipelines.
     fn start_threads(self: &Arc<Self>, join_timeout: Duration) -> Result<(), Error> {
         let mut balancer = Balancer::new();
         self.repeat("cluster-gossip", move |cluster| {
             balancer.turn(cluster);
-            // `settled_rest` grows with the number of replicas. Cap it, because the balancer can't make its
-            // next plan until the new roles have been gossiped.
+            // `settled_rest` is a pause that grows with the number of replicas. Cap it, because the balancer
+            // can't plan the next change of leaders until the new roles have been gossiped.
             thread::sleep(cluster.settled_rest().min(3 * INTERVAL));
         })?;
         let mut probe = Arc::clone(&self.disk).prober(self.pipelines.directory());
@@ -150,7 +161,8 @@ impl Cluster {
 
 /// Returns how long this server waits for its seeds before it declares pipelines.
 fn join_timeout(settings: &ClusterSettings, backend: &Backend) -> Duration {
-    // On Raft, the cluster's list of pipelines itself waits for the other servers.
+    // Without seeds, there is nobody to wait for. On Raft, no extra wait is needed, because the list of
+    // pipelines can't be changed until a majority of the servers is there.
     if settings.seeds.is_empty() || backend.is_raft() { Duration::ZERO } else { JOIN_TIMEOUT }
 }
 

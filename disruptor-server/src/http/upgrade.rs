@@ -52,6 +52,7 @@ pub(super) fn check(
             ApiError::bad_request(format!("cannot open a WebSocket: {}", rejection.body_text())).help(help)
         );
     }
+    // axum checks only that the key is present. RFC 6455 also requires it to be 16 bytes in base64.
     let key = headers.get(SEC_WEBSOCKET_KEY).and_then(|key| STANDARD.decode(key).ok());
     if key.is_none_or(|key| key.len() != KEY_BYTES) {
         return Err(ApiError::bad_request("cannot open a WebSocket: `Sec-WebSocket-Key` is invalid")
@@ -75,7 +76,7 @@ pub(super) async fn relay(client: OnUpgrade, server: OnUpgrade) {
     let mut from_client = BufReader::with_capacity(RELAY_BUFFER_BYTES, from_client);
     let mut from_server = BufReader::with_capacity(RELAY_BUFFER_BYTES, from_server);
     let upload = async {
-        // After an error or the end of the client's input, the other server closes its side.
+        // When the client's input ends or fails, pass the end on. The other server then closes its side.
         let _ = copy_buf(&mut from_client, &mut to_server).await;
         let _ = to_server.shutdown().await;
         // The other server may still send, so only the other direction ends the relay.

@@ -53,16 +53,19 @@ pub(super) async fn overview(
     access: Access,
 ) -> Result<Response, ApiError> {
     app.pipelines.opened().await;
+    // A server without tokens checks no access, so the caller has no role to show.
     let role = if app.settings().tokens.is_empty() { None } else { Some(access.role().to_string()) };
     let mut overview = blocking(move || evaluate(&app, &access, &overrides)).await?;
     overview.role = role;
     Ok(json(StatusCode::OK, &overview))
 }
 
-/// Returns the overview that the caller may see. A scoped token sees nothing about the server itself.
+/// Returns the overview that the caller may see. A scoped token, which is limited to certain pipelines, sees
+/// only those pipelines and their alerts, and nothing about the server itself.
 fn evaluate(app: &Shared, access: &Access, overrides: &AlertOverrides) -> Overview {
     let mut all = app.observer.evaluate(overrides);
     if let Some(cluster) = &app.cluster {
+        // Ask the other servers for the alerts of the pipelines that they lead.
         cluster.add_leaders_alerts(&mut all, overrides);
     }
     if !access.is_scoped() {
@@ -142,6 +145,8 @@ pub(super) async fn pipeline_history(
     Path(pipeline): Path<String>,
     Query(query): Query<HistoryQuery>,
 ) -> Result<Response, ApiError> {
+    // An agent or a `disruptor!` pipeline of a program that embeds the server has a history too. `find` would
+    // refuse its name, because `find` knows only served pipelines.
     let is_embedded = app.observer.embedded_status(&pipeline).is_some();
     if !is_embedded {
         // This only checks that the server has such a pipeline.

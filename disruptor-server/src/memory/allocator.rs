@@ -20,7 +20,9 @@ mod platform {
     /// free memory.
     const ARENA_BYTES: usize = 256 << 20;
 
-    /// Adapts the allocator to a budget. It affects the whole process.
+    /// Adapts the allocator to the server's memory budget of `limit_bytes`, so that it keeps little freed
+    /// memory. A smaller budget gets fewer arenas, which are glibc's separate heaps for concurrent threads.
+    /// This affects the whole process.
     pub(in crate::memory) fn configure(limit_bytes: usize) {
         // Never exceed glibc's default limit of eight arenas per CPU.
         let max_arenas = 8 * std::thread::available_parallelism().map_or(1, usize::from);

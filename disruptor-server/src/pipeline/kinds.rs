@@ -40,6 +40,7 @@ impl StageKinds {
         let (permissions, mut problems) = Permissions::new(allowed);
         self.stages.permissions = Arc::new(permissions);
         match Sources::new(&allowed.read, &allowed.listen) {
+            // Keep the mode of `disruptor run`, if it is set. Inputs then ignore the permissions.
             Ok(sources) => self.sources = if self.sources.is_local { sources.local() } else { sources },
             Err(wrong) => problems.extend(wrong),
         }
@@ -58,6 +59,8 @@ impl StageKinds {
     /// Returns a copy for a dry run of examples, in which stages and inputs need no permissions.
     #[must_use]
     pub(crate) fn dry_run(&self) -> Self {
+        // `apart` cuts the copy off from this server's pipelines, and `local` lifts the permissions of
+        // inputs.
         let mut kinds = self.apart().local();
         kinds.stages.is_dry_run = true;
         kinds
@@ -69,6 +72,7 @@ impl StageKinds {
     #[must_use]
     pub(crate) fn apart(&self) -> Self {
         let mut kinds = self.clone();
+        // `neighbours` has the pipelines to which stages can publish.
         kinds.stages.neighbours = Arc::default();
         kinds.services = Services::default();
         kinds.stages.crashes = Arc::default();

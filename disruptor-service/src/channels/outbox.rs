@@ -1,4 +1,8 @@
 //! The sender's end of a channel. It does no I/O.
+//!
+//! A `Position` is a place between two messages. It has the number of earlier messages (`next`), the time of
+//! the last one, and a hash of them all. A channel *halts* if the receiver's position isn't a place in the
+//! outbox, as after one of the two services was restored from a backup.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -19,15 +23,17 @@ pub(crate) struct Message {
 }
 
 impl Message {
-    /// Whether this message is no newer than the last one that a receiver at this position has applied. The
-    /// messages that a sender has sent since it was restored are newer.
+    /// Whether a receiver at this position is assumed to have applied this message, because the message is no
+    /// newer than the last one that the receiver has applied. The messages that a sender has sent since it
+    /// was restored have later times, so they don't count as applied.
     fn counts_as_applied(&self, receiver: Position) -> bool {
-        // The numbers only break ties between times, because an accepted divergence may have shifted them.
+        // Compare the times first, and the numbers only if the times are equal. After an operator has
+        // accepted a divergence, a replay may send more or fewer messages, which shifts their numbers.
         (self.end.time, self.end.next) <= (receiver.time, receiver.next)
     }
 }
 
-/// The messages of which the log doesn't say that they were delivered.
+/// The messages whose delivery the sender's log doesn't record yet.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Outbox {
     /// The position before the first message.
@@ -100,13 +106,15 @@ impl Outbox {
         if count == 0 { Some(self.start) } else { self.messages.get(count - 1).map(|last| last.end) }
     }
 
-    /// Returns the next messages for a receiver at this position.
+    /// Returns the next messages for a receiver at this position, up to the limits of a batch. Returns none
+    /// if the position isn't a place in the outbox.
     pub(crate) fn batch(&self, receiver: Position) -> Vec<Message> {
         let Ok(first) = self.find(receiver) else { return Vec::new() };
         let mut batch = Vec::new();
         let mut bytes = 0;
         for message in self.messages.range(first..).take(MAX_BATCH_MESSAGES) {
             bytes += message.input.len();
+            // The first message is always taken, so that one above the limit still gets sent.
             if bytes > MAX_BATCH_BYTES && !batch.is_empty() {
                 break;
             }
@@ -122,8 +130,9 @@ impl Outbox {
         batch
     }
 
-    /// Returns the position from which a halted channel continues: after those of the outbox's messages that
-    /// the receiver has already applied. A sender that was restored from a backup may still hold some.
+    /// Returns the position from which a halted channel continues. It skips the outbox's first messages, as
+    /// far as they count as applied by the receiver. A sender that was restored from a backup may still hold
+    /// such messages.
     pub(crate) fn resume_at(&self, receiver: Position) -> Position {
         let applied = self.messages.iter().take_while(|message| message.counts_as_applied(receiver));
         applied.last().map_or(self.start, |message| message.end)
@@ -133,6 +142,8 @@ impl Outbox {
         self.start.encode(into);
         into.extend((self.messages.len() as u64).to_le_bytes());
         for message in &self.messages {
+            // Of a message's position, only the time is stored. `decode` computes the number and the hash
+            // again.
             into.extend(message.end.time.to_le_bytes());
             put_bytes(into, &message.input);
         }

@@ -60,8 +60,8 @@ impl Guard {
         Self { isolation, stage: name_hash }
     }
 
-    /// Runs a handler for an input, a timer or an effect. Returns an error if the handler panics, or if it
-    /// must not run.
+    /// Runs a handler for an input, a timer or an effect. `kind` says which of these it is. Returns an error
+    /// if the handler panics, or if the isolation doesn't let it run.
     #[inline(always)]
     pub(crate) fn run<T>(
         &self,
@@ -69,8 +69,11 @@ impl Guard {
         kind: FailureKind,
         call: impl FnOnce() -> T,
     ) -> Result<T, String> {
-        // Several timers and an input can share a sequence, and an operator can skip each of them separately.
+        // Each timer gets its own handler id, because several timers and an input can share a sequence, and
+        // an operator can skip each of them separately.
         let handler = if let FailureKind::Timer(id) = kind { mix(self.stage, id) } else { self.stage };
+        // `abort::at` only runs `call`. In a build with `panic = "abort"`, it also makes a panic print the
+        // sequence.
         self.isolate(handler, Some(sequence), || abort::at(sequence, kind, call))
     }
 

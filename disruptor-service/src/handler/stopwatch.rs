@@ -27,6 +27,7 @@ impl HandlerTime {
     /// Moves the average towards a sample. The workers of a shard may overwrite each other's update, but a
     /// lost sample hardly changes an average.
     fn add(&self, sample: Duration) {
+        // A sample counts as at least 1 ns, because an average of 0 means that there is no sample yet.
         let sample_nanos = i64::try_from(sample.as_nanos()).unwrap_or(i64::MAX).max(1);
         // Relaxed: as in `get`.
         let average = match self.0.load(Ordering::Relaxed) {
@@ -41,7 +42,7 @@ impl HandlerTime {
 #[derive(Clone)]
 pub(crate) struct Stopwatch {
     average: Arc<HandlerTime>,
-    /// The first call from this time on is timed.
+    /// The first call whose time in the log is at least this is timed.
     next_sample_nanos: u64,
 }
 
@@ -53,6 +54,7 @@ impl Stopwatch {
     /// Runs the handler for a call, and times it if a sample is due.
     #[inline(always)]
     pub(crate) fn time<T>(&mut self, header: &Header, handler: impl FnOnce() -> T) -> T {
+        // `header.time` is the call's time in the log. Deciding by that time needs no read of the clock.
         let started = if header.time >= self.next_sample_nanos { Some(Instant::now()) } else { None };
         let result = handler();
         if let Some(started) = started {

@@ -1,4 +1,7 @@
 //! What all runs of a service share with their stages.
+//!
+//! A *run* lasts from a recovery to the next failure or stop. A service's *isolation* lets its server trace a
+//! crash of the process to a handler, and keep that handler from running again.
 
 use std::sync::{Arc, Mutex};
 
@@ -20,7 +23,8 @@ pub(crate) struct Signals {
 }
 
 impl Signals {
-    /// Returns the guard of a stage. The decoder of the inputs has an empty name.
+    /// Returns the guard through which a stage runs the user's code. It catches panics, and reports to the
+    /// isolation. `stage` is empty for code that belongs to no single stage, such as decoding the inputs.
     pub(crate) fn guard(&self, stage: &str) -> Guard {
         Guard::new(lock(&self.isolation).clone(), stage)
     }

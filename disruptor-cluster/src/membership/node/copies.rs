@@ -1,4 +1,9 @@
 //! Keeps a local copy of each other node's list of pipelines.
+//!
+//! Each node numbers the changes to its list, and gossips the latest *change number*. A node whose copy is
+//! behind requests the missing changes, and gets them in *parts* of one packet each. A *session* is the
+//! random id of a node's process, and a *round* is one gossip interval. In names, *services* means a node's
+//! list of pipelines. *The library* is `foca`, which implements the gossip protocol SWIM.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::SocketAddr;
@@ -84,7 +89,8 @@ impl Latest {
         self.changes.entry(session).or_insert(0);
     }
 
-    /// Records a change number. Returns whether the node is known and the number is new.
+    /// Records a node's latest change number. If the node is known and the number is new, this returns true,
+    /// and adds the node to `grown`, so that the next round requests its changes.
     fn grow(&mut self, session: u64, last: u64) -> bool {
         let Some(known) = self.changes.get_mut(&session).filter(|known| **known < last) else { return false };
         *known = last;
@@ -118,7 +124,8 @@ impl Copies {
     pub(super) fn new(news: News) -> Self {
         let copies = HashMap::new();
         let requests = BTreeMap::new();
-        // Change 1 counts as spread already, because the other nodes assume it in `begin`.
+        // `spread` begins at 1, because change 1 needs no announcement. Every list has that change, and other
+        // nodes request it as soon as they learn of this node.
         Self { news, copies, requests, parts_left: MAX_PARTS_PER_ROUND, spread: 1, revision: 0 }
     }
 
@@ -145,7 +152,8 @@ impl Copies {
     }
 
     /// Schedules a request if the copy of a node's pipeline list lacks the change with the number `last`.
-    /// The number needn't be new, because an earlier request for that change may have been given up.
+    /// Unlike `record_change`, this also acts on a number that is already known, because this node may have
+    /// given up an earlier request for that change.
     pub(super) fn request_if_behind(&mut self, session: u64, last: u64, now: Duration) {
         if self.copies.get(&session).is_some_and(|copy| copy.ask().have < last) {
             self.requests.entry(session).or_insert(Request { due: now, tries: 0 });
@@ -158,7 +166,8 @@ impl Copies {
         due.map(|(session, _)| *session).take(MAX_PARTS_PER_ROUND).collect()
     }
 
-    /// Registers this node's new session, and makes the next round announce its latest change again.
+    /// Registers the new session id that this node has taken. The next round then announces this node's
+    /// latest change again, under that id.
     pub(super) fn change_own(&mut self, session: u64) {
         self.news.with(|latest| latest.changes.insert(session, 0));
         self.spread = 0;
@@ -203,6 +212,7 @@ impl Node {
     fn schedule_requests(&mut self) {
         let changed_sessions = self.copies.news.with(|latest| std::mem::take(&mut latest.grown));
         for session in changed_sessions {
+            // This node's own announcements are recorded in `news` too, but it needs no copy of its own list.
             if session == self.identity().session {
                 continue;
             }
@@ -236,7 +246,8 @@ impl Node {
         Some(member.id().address)
     }
 
-    /// Sends the pending request for the next part of a node's pipeline list, if there is such a request.
+    /// Sends the pending request for the next part of a node's pipeline list, if there is such a request. It
+    /// stays pending until the copy is up to date.
     fn ask_services(&mut self, session: u64, address: SocketAddr) {
         let Some(copy) = self.copies.copies.get(&session) else { return };
         let Some(request) = self.copies.requests.get_mut(&session) else { return };
@@ -246,9 +257,10 @@ impl Node {
             return;
         }
         self.copies.parts_left -= 1;
-        // Send it again if no reply has come by then.
+        // The request is sent again if no reply has come within the timeout.
         request.due = self.now + self.settings.response_timeout();
         request.tries += 1;
+        // The request says up to which change the copy is complete.
         let ask = copy.ask().write();
         self.send(Kind::AskServices, session, address, &ask);
     }
@@ -281,6 +293,7 @@ impl Node {
         if is_up_to_date {
             self.copies.requests.remove(&head.from);
         } else if let Some(request) = self.copies.requests.get_mut(&head.from) {
+            // The node has responded, so the count of unanswered requests begins again.
             request.tries = 0;
             self.ask_services(head.from, source);
         }

@@ -85,8 +85,12 @@ struct Fault {
 }
 
 impl Nats {
+    /// Starts the runtime, the client and its background tasks. This succeeds even if no server is reachable,
+    /// because the client keeps connecting in the background.
     pub(crate) fn start(settings: Settings, access: &Access) -> Result<Arc<Self>, Error> {
         settings.check()?;
+        // `login` has the options for credentials and TLS. The client uses them, and so do the separate
+        // connections with which `stay_near` and `diagnose` probe the servers.
         let (servers, login) = access.options(&settings.servers)?;
         let login = login.name(&settings.node).connection_timeout(REQUEST_TIMEOUT);
         let link = Arc::<Mutex<Link>>::default();
@@ -131,8 +135,11 @@ impl Nats {
         self.block_on(async || self.connected(action).await)
     }
 
-    /// Waits until the client is connected. Call this before sending a request. While disconnected, the
-    /// client would queue the request, which could then take effect long after it has timed out.
+    /// Waits until the client is connected. After `REQUEST_TIMEOUT`, this fails with the cause that
+    /// `diagnose` has found. `action` says in the error what couldn't be done.
+    ///
+    /// Call this before sending a request. While disconnected, the client would queue the request, which
+    /// could then take effect long after it has timed out.
     pub(crate) async fn connected(&self, action: &'static str) -> Result<(), Error> {
         let deadline = Instant::now() + REQUEST_TIMEOUT;
         while self.client.connection_state() != State::Connected {
@@ -183,6 +190,7 @@ impl Nats {
     pub(crate) fn wait_for_declarations(&self, limit: Duration) -> bool {
         self.block_on(async || {
             let Ok(mut changes) = self.client().subscribe(self.changes()).await else {
+                // Wait anyway, so that a caller that calls this in a loop doesn't spin.
                 tokio::time::sleep(limit).await;
                 return false;
             };
@@ -311,14 +319,16 @@ async fn probe_nearest(login: &ConnectOptions, address: &ServerAddr, link: &Mute
     Some(Probe { connection, server_name })
 }
 
-/// Makes the client reconnect if it is connected to another server than the nearest, and the nearest is
-/// ready. Returns whether the reconnection was requested.
+/// Moves the client from `current_server` to the nearest server, if these differ and the nearest is ready.
+/// Returns whether the reconnection was requested.
 async fn reconnect_if_ready(client: &Client, current_server: &str, nearest: Probe) -> bool {
     if nearest.server_name == current_server || client.connection_state() != State::Connected {
         return false;
     }
-    // A server that has just started isn't ready immediately.
+    // A server that has just started accepts connections before its JetStream is ready, so test it with a
+    // request.
     let is_ready = jetstream::new(nearest.connection).query_account().await.is_ok();
+    // The client prefers the first server in the settings when it connects, and that is the nearest one.
     is_ready && client.force_reconnect().await.is_ok()
 }
 
@@ -347,14 +357,15 @@ async fn fault_of(login: &ConnectOptions, address: &ServerAddr) -> Option<Fault>
     Some(Fault { reason: format!("{}: {error}", address.as_url_str()), remedy: hint(&error) })
 }
 
-/// Returns a hint if this error is permanent.
+/// Returns what the operator must fix if retrying can't help, as with a wrong login or certificate. Returns
+/// `None` for any other error.
 fn hint(error: &ConnectError) -> Option<&'static str> {
     match error.kind() {
         ConnectErrorKind::AuthorizationViolation | ConnectErrorKind::Authentication => Some(
             "provide a valid NATS login: in the address (`nats://user:password@host`), or with \
              `nats_token_file`, `nats_credentials_file` or `nats_nkey_file` in `server.cluster`",
         ),
-        // A failed handshake is reported as an I/O error.
+        // The client reports a failed TLS handshake as an I/O error, so look at the error's text too.
         kind if kind == ConnectErrorKind::Tls || error.to_string().to_lowercase().contains("certificate") => {
             Some(
                 "check `nats_ca_file` in `server.cluster`, and `nats_certificate_file` and `nats_key_file` \

@@ -1,4 +1,7 @@
 //! Starts a node, and its groups.
+//!
+//! A *group* is one instance of Raft. Each replicated pipeline has one, and so has the cluster's list of
+//! pipelines, which is also called the *registry*.
 
 use std::io;
 use std::path::Path;
@@ -20,9 +23,11 @@ use crate::raft::storage::site::Site;
 use crate::raft::world::World;
 use crate::replication::{Host, Replication};
 
-/// Returns openraft's settings, with its timers off, because with thousands of groups they would cost a core.
-/// The connections detect a failed leader instead, and the module `election` then ends that leader's lease.
-/// So a lease needn't expire, and lasts for 50 years.
+/// Returns openraft's settings. Its timers are off, because with thousands of groups they would cost a core.
+/// Instead, the connections between the nodes detect a failed leader.
+///
+/// A follower grants no votes during its leader's lease. The module `election` ends the lease of a failed
+/// leader, so a lease needn't expire by itself. Its length is `election_timeout_max`, which is 50 years.
 fn config() -> Config {
     const YEAR_MILLIS: u64 = 365 * 24 * 3_600_000;
     let config = Config {
@@ -34,9 +39,10 @@ fn config() -> Config {
         heartbeat_interval: 1_000,
         election_timeout_min: 10_000,
         election_timeout_max: 50 * YEAR_MILLIS,
-        // The stream has to be opened again after a leadership, so a restart is a new term.
+        // A restarted leader must win a new term, and doesn't resume its old one, because the stream has to
+        // be opened again after each leadership.
         enable_leader_restore: Some(false),
-        // `upkeep` decides what is purged.
+        // openraft takes no snapshots and purges no log entries by itself. The module `upkeep` decides that.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
         // By default, each group reserves 144 KiB for statistics that nobody reads.
@@ -47,7 +53,8 @@ fn config() -> Config {
 }
 
 impl Node {
-    /// Starts a node on this runtime, which must have one thread. Returns its replica of the list, too.
+    /// Starts a node on this runtime, which must have one thread. Also starts and returns the node's replica
+    /// of the list of pipelines.
     pub(crate) fn start(
         settings: RaftSettings,
         world: Arc<dyn World>,
@@ -57,7 +64,10 @@ impl Node {
         let responding = Arc::clone(&node);
         node.endpoint.start(move |incoming| respond(Arc::clone(&responding), incoming));
         let endpoint = Arc::clone(&node.endpoint);
+        // A restored or cloned disk may have forgotten votes, so it must not vote under its old id. The node
+        // keeps writing a rising stamp to its disk, by which peers recognise an outdated copy.
         node.endpoint.spawn(async move { endpoint.identity.keep_stamping(&endpoint.world).await });
+        // If the data directory has turned out to be a copy, decide whether this node keeps its votes.
         node.endpoint.spawn(Arc::clone(&node).settle_doubt());
         let directory = node.endpoint.settings.directory.join("list");
         let host = Box::new(Arc::clone(&node.registry));
@@ -65,6 +75,8 @@ impl Node {
         Ok((node, list))
     }
 
+    /// Starts a task that runs this node's replica of the group `key`, and returns the handle that controls
+    /// it. `host` is the application that uses the replicated stream.
     pub(crate) fn replicate(
         self: &Arc<Self>,
         key: Key,
@@ -74,14 +86,17 @@ impl Node {
     ) -> Replication {
         let runtime = &self.endpoint.runtime;
         let (replication, commands, status_publisher) = Replication::new(runtime.clone(), None);
+        // A `Site` says where the replica's files are. A recovery of the cluster finds the replicas through
+        // `sites`, even those that aren't open.
         let site = Arc::new(Site::new(Arc::clone(&self.storage), key.clone(), directory.to_owned(), options));
         lock(&self.sites).insert(key, Arc::downgrade(&site));
         runtime.spawn(Group::new(Arc::clone(self), site, host, commands, status_publisher).run());
         replication
     }
 
-    /// Waits until all groups have stopped, and then ends the connections.
+    /// Waits up to `limit` until all groups have stopped, and then ends the connections.
     pub(crate) async fn close(&self, limit: Duration) {
+        // `turns.groups` counts the groups that haven't stopped.
         let _ = timeout(limit, self.turns.groups.subscribe().wait_for(|groups| *groups == 0)).await;
         self.endpoint.close();
     }

@@ -1,4 +1,9 @@
 //! Encodes a group's state for a save, either whole or as its changes.
+//!
+//! The *base* is the state that was last saved whole. A save of changes holds everything that has changed
+//! since the base. *Open* events are those that the group has read, but hasn't finished, and the *frontier*
+//! is the first event that it hasn't read. The *dispatcher* holds the open events, except for the
+//! *unresolved* ones, which were loaded from a save and haven't been read from the stream again.
 
 use std::time::SystemTime;
 
@@ -12,13 +17,18 @@ const MAX_SMALL_STATE_BYTES: usize = 4_000;
 
 impl GroupState {
     /// Encodes the state for a save: only its changes if possible, and otherwise all of it. If the result
-    /// isn't written, the caller must clear [`Dispatcher::changes`](super::Dispatcher::changes).
+    /// isn't written, the caller must clear [`Dispatcher::changes`](super::Dispatcher::changes), so that the
+    /// next save is whole. Otherwise later changes could refer to a base that isn't on disk.
     pub(in crate::group) fn encode(&mut self) -> Save {
+        // Record that a save of this version has begun.
         self.encoded_version = self.version;
+        // The events' deadlines are on the dispatcher's clock, which a restart resets. So the encoding needs
+        // the current time on both that clock and the system's.
         let now = self.now();
         let time = SystemTime::now();
         let head = self.head();
-        // All saves of changes together may write at most as many bytes as the last whole state had.
+        // Together, the saves of changes since the base may write at most as many bytes as the base has.
+        // After that, the state is saved whole again.
         if let Some(changes) = self.encode_changes(&head, now, time)
             && changes.len() <= self.change_bytes_left
         {
@@ -42,10 +52,12 @@ impl GroupState {
         }
     }
 
-    /// Forgets the tracked changes, because the encoded `whole` state includes them. A large state becomes
-    /// the new base, so that later saves can write only what has changed since.
+    /// Forgets the tracked changes, because the encoded `whole` state includes them. If that state is large,
+    /// tracking begins again with it as the base. Otherwise tracking stays off, so the next save is whole
+    /// too.
     fn reset_changes(&mut self, whole: &[u8]) {
         self.dispatcher.changes = None;
+        // Only the dispatcher tracks changes, so it would miss those of unresolved events.
         let dispatcher_has_all_events = self.unresolved.is_empty();
         if whole.len() > MAX_SMALL_STATE_BYTES && dispatcher_has_all_events {
             self.base_hash = stored::hash(whole);
@@ -57,10 +69,12 @@ impl GroupState {
     /// Encodes the changes since the base, which is the state that was last saved whole. Returns `None` if
     /// the whole state must be saved instead.
     fn encode_changes(&self, head: &Head, now: Millis, time: SystemTime) -> Option<Vec<u8>> {
+        // `changes` is `None` if there is no base to refer to.
         let changes = self.dispatcher.changes.as_ref()?;
         // Once all events of the base are finished, the base only holds back retention, so it is replaced.
         let base_frontier = changes.frontier;
         let is_base_finished = self.dispatcher.position() >= base_frontier;
+        // `saves_whole_groups` is set while a replica runs an earlier release, which ignores saved changes.
         if is_base_finished || self.core.notes.saves_whole_groups() {
             return None;
         }

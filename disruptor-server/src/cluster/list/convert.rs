@@ -3,6 +3,11 @@
 //! If the list named the pipeline first, another server could lead it with an empty history. So this server
 //! first leads alone, and only then writes the entry. Its record says `is_converting` in between, so that
 //! reconciliation finishes the conversion after a crash.
+//!
+//! *The list* is the cluster's shared list of pipelines, and a *slot* is what it holds under one name. A
+//! *record* is this server's copy of a pipeline's entry, on disk. In each *round* of reconciliation, this
+//! server makes its replicas match the list. The *replicated log* carries a pipeline's events through NATS.
+//! On Raft, there is no such log to create or remove.
 
 use std::io;
 use std::sync::Arc;
@@ -47,18 +52,22 @@ impl Cluster {
         if let Err(refusal) = prepared.and_then(|()| self.lead_alone(name, &listing)) {
             return undo_and_refuse(refusal);
         }
-        // An error here isn't undone. If the list doesn't respond, the pipeline may have been declared
-        // anyway, and the next round completes the conversion.
+        // Add the pipeline to the list. This returns false if the name's entry has changed since `slot` was
+        // read.
+        // An error here isn't undone. If the list doesn't respond, the pipeline may have been added anyway,
+        // and the next round completes the conversion.
         let is_declared = self.backend().put_listing(name, &listing, &slot)?;
         if is_declared { Ok(()) } else { undo_and_refuse(self.name_taken(name)) }
     }
 
     /// Returns the list's slot for this name. Fails if a replicated pipeline has the name.
     fn unused_slot(&self, name: &str) -> Result<Slot, Refusal> {
+        // This first reconciles the name with the list, which may change either the list or this server.
         let slot = self.settle(name)?;
         if slot.listing().is_some() {
             return Err(self.name_taken(name));
         }
+        // The list may have lost the entry of a pipeline of which a server still has a replica.
         self.ensure_unused(name, &slot)?;
         Ok(slot)
     }
@@ -85,10 +94,12 @@ impl Cluster {
         lock(&self.state).unused_logs.insert((name.to_owned(), id));
     }
 
-    /// Stores the positions of the inputs in the stream's notes, and removes notes with outdated progress.
-    /// The next leader may be another server, and only notes are replicated.
+    /// Stores the positions of the inputs in the stream's notes, because the next leader may be another
+    /// server, which gets the notes, but not this server's files.
     fn prepare_notes(&self, name: &str, old: &Definition, stream: &Stream) -> Result<(), Refusal> {
         let directory = self.pipelines.directory().join(name);
+        // `forget_progress` removes the notes with the positions of the stages that read a service's outputs.
+        // An undone conversion may have left such notes, and the next leader would rewind the stages to them.
         share_positions(&directory, old, stream)
             .and_then(|()| forget_progress(stream).map_err(io::Error::other))
             .map_err(|error| Refusal::cannot_write_to(&directory, &error))
@@ -106,12 +117,13 @@ impl Cluster {
     ) -> Result<(), Refusal> {
         let directory = self.pipelines.directory().join(name);
         let replica_end = self.halt_and_find_end(name)?;
-        // While this server led alone, it may have acknowledged further events. If the disk is full, only
-        // Raft's log has them, and `store_as_local` removes that log.
+        // While this server led alone, it may have acknowledged further events. If the disk is full, they may
+        // be only in Raft's log, and not in the journal. `store_as_local` removes Raft's log, so check first.
         if replica_end > local_end {
             self.ensure_journal_reaches(name, replica_end)?;
         }
-        // An error matters only if the conversion got far enough to register a replica.
+        // Ignore an error if no replica is registered. The conversion then failed before it wrote the
+        // replica's record, so the files are still those of a local pipeline.
         if let Err(error) = self.store_as_local(name, id, old)
             && self.has(name)
         {
@@ -130,7 +142,8 @@ impl Cluster {
         let reported_end = self.status(name).map_or(0, |status| status.next);
         let stream = self.pipelines.get(name).map(|hosted| hosted.pipeline.stream().clone());
         self.halt(name, Duration::ZERO)?;
-        // The stream also knows of commits since that status, but only an open pipeline has a stream.
+        // More events may have been committed between reading the status and the halt. The stream knows of
+        // them, but only an open pipeline has a stream, so use the larger of the two ends.
         let committed_end = stream.map_or(0, |it| it.committed());
         Ok(committed_end.max(reported_end))
     }
@@ -149,16 +162,19 @@ impl Cluster {
     /// `old`.
     fn store_as_local(&self, name: &str, id: u64, old: &Definition) -> io::Result<()> {
         let directory = self.pipelines.directory().join(name);
-        // A service's outputs have a file that names their origin: the id of the log. Without this lock, the
-        // thread that checks the outputs could write that file again after its removal.
+        // If this pipeline is a service's log, its outputs have a file with the log's id, their origin.
+        // Remove that file, because a later conversion chooses a new id, and the outputs would then seem to
+        // come from another log. The lock keeps the thread that checks the outputs from writing the file
+        // again.
         let _origins = lock(&self.origins);
         if is_log(old) {
             forget_origin(&self.pipelines.stream_directory(&outputs_name(name)), id)?;
         }
         let replicated = read_definition(&directory).ok();
         replace_definition(&directory, replicated.as_ref(), old)?;
-        // Remove the replica's record last, so that the conversion resumes if the server crashes above. In
-        // the other order, a crash could leave an obsolete id, or a replicated definition that never opens.
+        // `unmark` removes the replica's record and Raft's log, and keeps the events. It comes last, so that
+        // the conversion resumes if the server crashes above. In the other order, a crash could leave an
+        // obsolete id, or a replicated definition that never opens.
         unmark(&directory)
     }
 
@@ -189,12 +205,14 @@ impl Cluster {
         let directory = self.pipelines.directory().join(name);
         let record = Record { is_converting: true, ..Record::new(listing.clone()) };
         // An earlier release may have left a replica's files in this directory, with another pipeline's id.
+        // `unmark` removes them, and keeps the events.
         unmark(&directory).map_err(|error| Refusal::cannot_write_to(&directory, &error))?;
-        // Register the replica before its record is written, because even a failed write may leave the
-        // record.
+        // Register the replica before its record is written. Even a failed write may leave the record on
+        // disk, and `undo_conversion` insists on removing the record only if a replica is registered.
         lock(&self.replicas).insert(name.to_owned(), Replica::new(record.clone()));
         // With the record on disk, the conversion resumes if the server crashes.
         record.write(&directory).map_err(|error| Refusal::cannot_write_to(&directory, &error))?;
+        // Start the replication.
         self.follow(name, record)?;
         match self.wait_for(name, |status| status.role == Role::Leader) {
             Ok(_) => Ok(()),

@@ -21,14 +21,14 @@ pub(super) fn reading(group: &GroupStatus) -> Reading {
     Reading { position: group.finished(), lag, waiting, errors: redeliveries, ..Reading::default() }
 }
 
-/// Returns the alert limits of a group. They include `ack_wait`, because a worker may hold an event for that
-/// long.
+/// Returns for how long a group may finish no event before it gets a warning (`busy_for`), and before that
+/// alert becomes critical. Both times include `ack_wait`, because a worker may hold an event for that long.
 pub(super) fn limits(group: &GroupStatus) -> AlertLimits {
     let ack_wait = group.ack_wait.0;
     AlertLimits::default().critical_after(ack_wait + CRITICAL_AFTER).busy_for(ack_wait + WARNING_AFTER)
 }
 
-/// Returns the worst problem of a group.
+/// Returns the worst problem of a group. `tracker` has the group's recent readings.
 pub(super) fn judge(
     group: &GroupStatus,
     tracker: &Tracker,
@@ -41,6 +41,7 @@ pub(super) fn judge(
         let help = "Fix the cause. No events are skipped meanwhile.";
         return Some(Finding::new(AlertLevel::Critical, AlertKind::Halted, text, help));
     }
+    // The worst violation comes first.
     let violation = *tracker.violations(limits).first()?;
     let events = |count: u64| if count == 1 { "1 event".to_owned() } else { format!("{count} events") };
     let behind = events(*lag);
@@ -57,7 +58,8 @@ pub(super) fn judge(
             format!("The group {name} has to deliver many events again"),
             "Check the workers' logs. If the workers are slow, raise `ack_wait`, or pull smaller batches.",
         ),
-        // Otherwise the group makes no progress. `pending` counts the events that workers hold.
+        // Any other reason means that the group makes no progress. `pending` counts the events that workers
+        // hold. `blocked` means that the group has `max_pending` unfinished events, and can deliver none.
         _ if *pending == 0 && group.blocked => found(
             AlertKind::NoProgress,
             format!("The group {name} is blocked by events that wait for a retry, and is {behind} behind"),

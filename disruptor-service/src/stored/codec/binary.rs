@@ -1,4 +1,7 @@
 //! Postcard as a stored format.
+//!
+//! *The check* decodes the bytes that were just written, and fails unless they give the same value. A type
+//! can opt out of it with `stored_as_binary!(unchecked: …)`.
 
 use std::any::type_name;
 use std::cell::Cell;
@@ -43,6 +46,8 @@ impl Binary {
         let elements_left = Cell::new(max_elements);
         let read =
             read_with(bytes, MAX_STACK_BYTES, |from| T::deserialize(Counted::new(from, &elements_left)));
+        // `Counted` counts down for each element, and fails at 0. Postcard drops the text of that error, so
+        // it is replaced here.
         if elements_left.get() == 0 {
             Err("a sequence has too many elements without data".into())
         } else {
@@ -58,6 +63,7 @@ impl Binary {
     /// postcard confuses the variants of an enum if one has `#[serde(skip)]`.
     #[inline]
     pub fn refusing_json<T>(encode: impl FnOnce() -> T) -> Result<T, &'static str> {
+        // A type's generated `encode` sets this thread-local flag if it writes JSON.
         HAS_WRITTEN_JSON.set(false);
         let encoded = encode();
         if HAS_WRITTEN_JSON.get() {
@@ -72,7 +78,8 @@ impl Binary {
     ///
     /// The postcard bytes that a client has sent for such a value can then be logged as they are.
     pub fn is_stored_unchecked<T: Encode>(value: &T) -> bool {
-        // Compare the names, because an unchecked type that is only a part of the value doesn't count.
+        // Encode the value as a trial, to learn which type skips the check. That must be `T` itself: an
+        // unchecked type that is only a part of the value doesn't count.
         last_unchecked_type(value) == type_name::<T>()
     }
 
@@ -82,6 +89,7 @@ impl Binary {
     /// Fails if it wouldn't read back the same, or as [`refusing_json`](Self::refusing_json) does.
     #[inline]
     pub fn check_reply(buffer: &mut EncodeBuffer, reply: &impl Encode) -> Result<(), BoxError> {
+        // Encode the reply only for the sake of the check. The bytes aren't used.
         let is_checked = true;
         match Self::refusing_json(|| encode_reply(buffer, reply, is_checked)) {
             Ok(Ok(_bytes)) => Ok(()),
@@ -101,13 +109,14 @@ fn last_unchecked_type(value: &impl Encode) -> &'static str {
     LAST_UNCHECKED_BINARY.get()
 }
 
-/// Runs `read` on the bytes. Fails if it needs more than `max_stack_bytes`, or leaves bytes unread.
+/// Runs `read` on the bytes. Fails if it needs more than `max_stack_bytes` of stack, or leaves bytes unread.
 #[inline]
 fn read_with<T>(
     bytes: &[u8],
     max_stack_bytes: usize,
     read: impl for<'a> FnOnce(&mut Deserializer<'a, Shallow<'a>>) -> postcard::Result<T>,
 ) -> Result<T, BoxError> {
+    // `Shallow` supplies the bytes. At the stack's limit, it sets this flag and ends the input.
     let mut is_too_deep = false;
     let source =
         Shallow { bytes: Slice::new(bytes), base: None, max_stack_bytes, is_too_deep: &mut is_too_deep };

@@ -1,6 +1,9 @@
 //! A hash of a value's structure, as its `Serialize` shows it. It compares values that have no `PartialEq`.
 //!
 //! Unlike JSON, the hash tells `Some(None)` from `None`, and a `u32` from a `u64`. It is never stored.
+//!
+//! If a value doesn't read back the same, a second pass records a *trace*: facts about each field, from which
+//! the error message is built. A trace doesn't affect the hash.
 
 use std::any::type_name;
 use std::fmt::{self, Display, Write};
@@ -68,8 +71,8 @@ fn mix(hash: u64, value: u64) -> u64 {
     mixed ^ (mixed >> 31)
 }
 
-/// Hashes a name or a text together with its kind. Short ones, which most are, take a few inlined steps, so
-/// the compiler can compute the hashes of the names of types and fields.
+/// Hashes a name or a text together with its kind. Most are short, and take only a few inlined steps. The
+/// names of types and fields are constants, so the compiler can then hash them at compile time.
 #[inline(always)]
 fn named(kind: Kind, name: &str) -> u64 {
     if name.len() > MAX_SHORT_TEXT_BYTES {
@@ -99,7 +102,8 @@ fn pack(bytes: &[u8]) -> u64 {
     }
 }
 
-/// Recognises a hash set of any library, and the iterator of the standard one.
+/// Whether this is the name of a `HashSet` from any library, or of an iterator over the standard one, such as
+/// `std::collections::hash::set::Iter`.
 fn is_hash_set(type_name: &str) -> bool {
     let before_generics = type_name.split('<').next().unwrap_or_default();
     // `[HashSet<T>]` is a slice of sets, and not a set itself.
@@ -115,7 +119,9 @@ pub(super) struct Walk {
     keeps_order: bool,
     /// The type of the value that is being visited.
     type_name: &'static str,
+    /// The number of structs, enums and collections around the current value.
     depth: usize,
+    /// The nesting of the current value if options and newtypes count too.
     levels: usize,
     /// True if the most recent primitive was a number or a `bool`.
     was_number: bool,
@@ -141,8 +147,8 @@ impl Walk {
         Self { keeps_order: true, ..self }
     }
 
-    /// Returns the hash. By default, it ignores the order of maps and sequences, because a `HashSet` is a
-    /// sequence to serde.
+    /// Returns the hash. The order of a map's entries never counts. The order of a sequence's elements counts
+    /// only after `keeping_order`, because to serde a `HashSet` is a sequence too.
     #[inline(always)]
     pub(super) fn fingerprint(mut self, value: &impl Serialize) -> Hashed {
         self.part(None, value)
@@ -156,17 +162,20 @@ impl Walk {
         *self.trace.unwrap_or_default()
     }
 
-    /// Hashes a nested value. `step` is its field's name, or `[]` for an element.
+    /// Hashes a nested value. `step` extends the path in the trace: it is a field's name, or `[]` for an
+    /// element. It is `None` for a value that has no path of its own, such as the content of a `Some`.
     #[inline(always)]
     fn part<T: Serialize + ?Sized>(&mut self, step: Option<&str>, value: &T) -> Hashed {
         let parent = self.enter(step)?;
+        // If the value is a sequence, `open` recognises a hash set by this name.
         self.type_name = type_name::<T>();
         let hash = value.serialize(&mut *self)?;
         self.leave(parent, hash);
         Ok(hash)
     }
 
-    /// Descends into a nested value. Returns the length of the parent's path, which `leave` needs.
+    /// Descends into a nested value, and appends `step` to the trace's path, such as `.orders[].limit`.
+    /// Returns the path's former length, to which `leave` cuts it back, or 0 without a trace.
     #[inline]
     fn enter(&mut self, step: Option<&str>) -> Result<usize, Refusal> {
         self.levels += 1;
@@ -176,10 +185,12 @@ impl Walk {
         Ok(self.trace.as_mut().map_or(0, |trace| trace.enter(step)))
     }
 
-    /// Returns to the parent, and adds the nested value's hash to the trace.
+    /// Returns from a nested value, whose hash is added to its field in the trace. `parent` is the length of
+    /// the parent's path, as `enter` has returned it.
     #[inline]
     fn leave(&mut self, parent: usize, hash: u64) {
         self.levels -= 1;
+        // All elements of a collection share one path in the trace, so their hashes are summed.
         self.note(|field| field.sum = field.sum.wrapping_add(hash));
         if let Some(trace) = &mut self.trace {
             trace.path.truncate(parent);
@@ -207,6 +218,7 @@ impl Walk {
 
     #[inline]
     fn float(&mut self, bytes: usize, value: f64) -> Hashed {
+        // JSON can't store NaN or infinity, so the error message names a field that has one.
         self.note(|field| field.has_non_finite |= !value.is_finite());
         // All NaNs count as one value, whatever their bits.
         let canonical = if value.is_nan() { f64::NAN } else { value };
@@ -287,6 +299,8 @@ impl<'a> Serializer for &'a mut Walk {
     }
 
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Hashed {
+        // JSON stores `Some(None)` as `null`, which reads back as `None`. The error message detects that by
+        // comparing the counts of the written value and of the value that was read back.
         self.note(|field| field.somes += 1);
         Ok(mix(Kind::Some as u64, self.part(None, value)?))
     }
@@ -323,7 +337,9 @@ impl<'a> Serializer for &'a mut Walk {
         self.open(Kind::Sequence, "")
     }
 
-    /// The standard collections call this, so their type shows even through a `Box` or a transparent wrapper.
+    /// Hashes a sequence, and takes its type's name from `I`, so that `open` can recognise a hash set. The
+    /// standard collections call this method themselves. So `I` names the collection even inside a `Box` or a
+    /// transparent wrapper, where `part` sees only the wrapper's type.
     fn collect_seq<I: IntoIterator<Item: Serialize>>(self, elements: I) -> Hashed {
         self.type_name = type_name::<I>();
         let mut parts = self.open(Kind::Sequence, "")?;
@@ -424,6 +440,7 @@ impl Parts<'_> {
         self.hash = if self.is_ordered { mix(self.hash, part) } else { self.hash.wrapping_add(part) };
     }
 
+    /// Adds an element of a sequence or a tuple, or a value of a map. `self.key` is 0, except in a map.
     fn element<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Refusal> {
         self.walk.part(Some("[]"), value).map(|hash| self.add(self.key, hash))
     }
@@ -484,6 +501,8 @@ impl ser::SerializeMap for Parts<'_> {
         self.walk.was_number = false;
         self.key = self.walk.part(None, key)?;
         let is_number = self.walk.was_number;
+        // serde can't read such keys from JSON inside `tag`, `untagged` or `flatten`. The error message
+        // therefore names the maps that have them.
         self.walk.note(|field| field.has_number_keys |= is_number);
         Ok(())
     }

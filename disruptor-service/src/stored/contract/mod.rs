@@ -80,16 +80,18 @@ pub enum StoredType {
 }
 
 impl StoredType {
-    /// Describes a type that is stored in this layout, or as JSON.
+    /// Describes how `T` is stored: as postcard with this `layout`, or as JSON if `layout` is `None`.
+    /// `direction` chooses between the schema of what `T` writes and that of what it accepts.
     #[must_use]
     pub fn of<T: JsonSchema>(layout: Option<Layout>, direction: Direction) -> Self {
-        // Documentation changes often, and says nothing about the data.
+        // Remove the documentation from the schema. It changes often, and says nothing about the data.
         let strip = RecursiveTransform(|schema: &mut Schema| {
             for keyword in DOCUMENTING_KEYWORDS {
                 schema.remove(keyword);
             }
         });
         let settings = SchemaSettings::draft2020_12().with_transform(strip);
+        // By default, schemars describes what a type accepts.
         let settings = if direction == Direction::Written { settings.for_serialize() } else { settings };
         let schema = settings.into_generator().into_root_schema_for::<T>().to_value();
         match layout {
@@ -127,6 +129,7 @@ impl<T: StoredSchema, E: StoredSchema> StoredSchema for Result<T, E> {
     }
 
     fn write_json(stored: &[u8], into: &mut Vec<u8>) -> Result<(), BoxError> {
+        // A stored `Result` is `+` for `Ok` or `-` for `Err`, followed by the stored value.
         match stored {
             [b'+', value @ ..] => {
                 into.extend_from_slice(br#"{"Ok":"#);
@@ -162,6 +165,7 @@ macro_rules! plain {
 plain!((), String, Vec<u8>, u8, u16, u32, u64, u128, i8, i16, i32, i64, i128, f32, f64);
 
 impl Contract {
+    /// Adds a stored type under a name such as `reply`, in place of any earlier type with that name.
     pub(crate) fn add(&mut self, name: &str, stored: Describe) {
         self.parts.retain(|(known, _)| known != name);
         self.parts.push((name.to_owned(), stored));

@@ -1,4 +1,9 @@
 //! Passes a connection's calls and queries to the service, and their outcomes to the socket.
+//!
+//! A call is first *staged*: checked, and kept in a buffer. The staged calls are then *admitted*: appended to
+//! the service's log together. A request's *outcome* is its reply or its error. Each request and each outcome
+//! is a *frame*, and a WebSocket *message* holds one or more frames. A *silence* is the longest time for
+//! which the client or the server may send nothing. Timeouts are checked at each *tick* of a timer.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -64,8 +69,9 @@ pub(super) struct Exchange<'a> {
     peer: &'a Peer,
     socket: &'a mut Socket,
     inbox: Inbox,
-    /// The error if the token may only query.
+    /// The calls in flight. If the token may only query, this is the error with which each call is refused.
     calls: Result<Box<dyn Calls>, ApiError>,
+    /// How far a call's number may be ahead of the client's last acknowledgement.
     credit: usize,
     /// The number of calls that are staged or admitted, and whose outcome isn't in a message yet.
     unanswered: usize,
@@ -81,14 +87,18 @@ pub(super) struct Exchange<'a> {
     requests: u64,
     outcomes: u64,
     ticks: Ticks,
+    /// For how long the client has sent nothing.
     for_requests: Wait,
+    /// For how long the service has answered no call.
     for_service: Wait,
+    /// For how long the client has read nothing.
     for_socket: Wait,
     silence: Silence,
     since_heartbeat: Duration,
-    /// True if the client has asked to close its session, which waits for its staged calls.
+    /// True if the client has asked to close its session. That request waits until the staged calls are
+    /// admitted.
     is_leaving: bool,
-    /// False while frames of the client may be waiting for the server.
+    /// True if the server has read all that the client has sent so far.
     is_drained: bool,
 }
 
@@ -137,8 +147,9 @@ impl<'a> Exchange<'a> {
         }
     }
 
-    /// Tells a client of version 2 why its session is over, if the session's end has ended the connection.
-    /// Otherwise the client would have to connect again to ask, perhaps with a ticket that has expired.
+    /// If the connection has ended because its session has, this appends a frame that tells the client why.
+    /// Only version 2 of the protocol allows that. Without the frame, the client would have to connect again
+    /// to ask, perhaps with credentials (a ticket) that have expired.
     pub(super) async fn tell_end_of_session(&mut self) {
         let Ok(calls) = &mut self.calls else { return };
         let speaks_version_2 = self.inbox.extension.is_some();
@@ -147,9 +158,11 @@ impl<'a> Exchange<'a> {
         }
         let deadline = Instant::now() + CLOSING_TIMEOUT;
         loop {
+            // Listen before the check, so that a change right after it isn't missed.
             let changed = self.peer.service.backend.changed();
             match calls.fate() {
                 Some(Fate::Closed(ending)) => return closed(ending).encode(self.socket.outgoing()),
+                // The service has yet to process the entry that closes the session, so wait for that.
                 Some(Fate::Closing) => {}
                 _ => return,
             }
@@ -176,7 +189,8 @@ impl<'a> Exchange<'a> {
         if self.peer.app.is_stopping() {
             self.finish(End::stopping());
         }
-        // Replies come first, because their callers are waiting. Each direction can unblock the other.
+        // Replies come first, because their callers are waiting. Then alternate, because sending makes room
+        // for more requests, and receiving can produce more to send.
         self.send(context)?;
         loop {
             let has_received = self.receive(context)?;
@@ -185,6 +199,7 @@ impl<'a> Exchange<'a> {
                 break;
             }
         }
+        // Charge the connection's buffers to the server's memory budget.
         self.socket.account(self.calls.as_ref().map_or(0, |calls| calls.held_bytes()));
         while let Some(tick) = self.ticks.poll(context) {
             self.check_progress(tick)?;
@@ -213,7 +228,7 @@ impl<'a> Exchange<'a> {
         if self.end.is_some() || !self.admit(context) {
             return Ok(false);
         }
-        // The calls that came before an error are admitted too, so the error is handled last.
+        // An error from `read` is handled last, so that the calls that came before it are still admitted.
         let read = self.read(context);
         let has_admitted_all = self.admit(context);
         // The session closes only after the calls that came before the request to leave.
@@ -240,15 +255,18 @@ impl<'a> Exchange<'a> {
         }
     }
 
-    /// Handles the frames that have arrived, as far as there is room.
+    /// Handles the frames that have arrived, until a limit in `may_read` is reached.
     fn read(&mut self, context: &mut Context<'_>) -> Result<(), End> {
+        // The window is the number of calls that may be unanswered. It shrinks while replies are large.
         let window = self.calls.as_ref().map_or(self.credit, |calls| calls.window());
         while self.may_read(window) {
             if self.inbox.poll_frame(self.peer, self.socket, context)?.is_pending() {
+                // Either nothing more has arrived, or the rate limit holds back requests that have.
                 self.is_drained = !self.inbox.is_throttled();
                 break;
             }
-            // While the window is full, messages are read only as signs of life. Their requests must wait.
+            // While the window is full, reading continues only so that a client with a session can show that
+            // it is alive. Stop at a message with calls or queries, which must wait for room.
             let is_window_full = self.unanswered >= window;
             if is_window_full && self.inbox.has_requests() {
                 break;
@@ -258,8 +276,8 @@ impl<'a> Exchange<'a> {
         Ok(())
     }
 
-    /// Handles the inbox's next frame. It starts a query, or stages a call, that is, keeps it for `admit` to
-    /// append to the log together with others.
+    /// Handles the inbox's next frame. A query starts at once. A call is only staged, and `admit` later
+    /// appends it to the log together with others.
     #[inline]
     fn handle_frame(&mut self) -> Result<(), ApiError> {
         match self.inbox.next_request(self.credit)? {
@@ -274,6 +292,7 @@ impl<'a> Exchange<'a> {
             }
             Some(Frame::Query { number, after, timeout_millis, name, body }) => {
                 let query = start_query(self.peer, name, body, after, timeout_millis);
+                // If `start_query` has refused the query, that error becomes the query's answer.
                 self.queries.push(Querying { number, answer: Box::pin(async move { query?.await }) });
                 self.requests += 1;
             }
@@ -282,28 +301,33 @@ impl<'a> Exchange<'a> {
                 self.requests += 1;
             }
             Some(Frame::Cancel { number }) => self.cancel_query(number),
+            // The client confirms the private messages that the service has sent to its session.
             Some(Frame::Received { below }) => {
                 if let Ok(calls) = &self.calls {
                     calls.acknowledge_messages(below);
                 }
             }
+            // `None` is an acknowledgement of replies, which the inbox has applied itself.
             _ => {}
         }
         Ok(())
     }
 
     /// Whether there is room for another frame. `window` is the number of calls that may be unanswered. The
-    /// client's credit alone doesn't bound them, because a client can acknowledge replies that it hasn't
-    /// read.
+    /// client's `credit` limits only its unacknowledged calls. That isn't enough, because a client can
+    /// acknowledge replies that it hasn't read.
     #[inline]
     fn may_read(&mut self, window: usize) -> bool {
         if self.unanswered >= window && !self.awaits_sign_of_life() {
             return false;
         }
+        // With exactly `MAX_QUERIES` running, the client is within its limit, so its calls and cancellations
+        // are still read. `refused` holds only one call, so that call's error must be written first.
         if self.queries.len() > MAX_QUERIES || self.refused.is_some() {
             return false;
         }
         let staged_bytes = self.calls.as_ref().map_or(0, |calls| calls.staged_bytes());
+        // The staged calls must stay below the size limit of a batch.
         self.socket.may_grow(staged_bytes)
     }
 
@@ -318,6 +342,7 @@ impl<'a> Exchange<'a> {
     /// Drops a running query, so that queries that nobody waits for can't keep the server from reading calls.
     fn cancel_query(&mut self, number: u64) {
         if self.queries.iter().any(|query| query.number == number) {
+            // `FuturesUnordered` can't remove a single future, so rebuild it.
             let all = std::mem::take(&mut self.queries);
             self.queries = all.into_iter().filter(|query| query.number != number).collect();
         }
@@ -343,6 +368,7 @@ impl<'a> Exchange<'a> {
         if calls.staged_bytes() == 0 {
             return Poll::Ready(Ok(()));
         }
+        // Calls that are tried again keep their first time of arrival.
         let arrived = self.busy.as_ref().map_or(self.inbox.arrived, |busy| busy.arrived);
         if self.busy.is_none() {
             // The fast path: most batches are admitted at once, and need no listener for progress. After a
@@ -374,7 +400,8 @@ impl<'a> Exchange<'a> {
             while self.socket.has_room() && self.write_outcomes(context) {
                 has_written = true;
             }
-            // Only a full message can have left outcomes behind.
+            // If the message still has room, the loop above ended because no outcome was left. Otherwise more
+            // outcomes may be waiting, so repeat if the flush makes room.
             let has_written_all = self.socket.has_room();
             let takes_more = self.flush(context)?;
             if has_written_all || !takes_more {
@@ -383,8 +410,8 @@ impl<'a> Exchange<'a> {
         }
     }
 
-    /// Takes the calls' new outcomes from the service. After an error, no more are expected, and the
-    /// connection begins to end.
+    /// Moves the calls' new outcomes from the service into `self.calls`, where they wait to be written. After
+    /// an error, no more are expected, and the connection begins to end.
     #[inline]
     fn collect_outcomes(&mut self, context: &mut Context<'_>) {
         if !self.expects_outcomes {
@@ -468,8 +495,9 @@ impl<'a> Exchange<'a> {
         self.peer.app.counters.count_answers(failure.status(), 1);
     }
 
-    /// Sends a heartbeat if one is due. It is the server's sign of life, and a client with a session responds
-    /// with its own. A browser can respond even while it throttles a page's timers.
+    /// Sends a heartbeat if one is due. `tick` is the time since the last call. A heartbeat is the server's
+    /// sign of life, and a client with a session responds with its own. A client in a browser depends on
+    /// that, because the browser may throttle its timers, but still delivers messages.
     fn send_heartbeat(&mut self, tick: Duration, context: &mut Context<'_>) -> Result<(), End> {
         self.since_heartbeat += tick;
         // A heartbeat is due if the next tick would come later than a third of the allowed silence.
@@ -477,7 +505,10 @@ impl<'a> Exchange<'a> {
         let is_due = self.silence.for_heartbeats().is_some_and(|silence| at_next_tick > silence / 3);
         if is_due && self.socket.backlog().is_none() {
             self.since_heartbeat = Duration::ZERO;
-            // This precedes all calls that the client sends from now on. A token that may only query gets -1.
+            // The heartbeat carries the last processed sequence, which precedes all calls that the client
+            // sends from now on. After a reconnect, the client names it as `since`, so that the service can
+            // tell whether it may have applied and forgotten those calls. A token that may only query gets
+            // -1.
             let sequence = self.calls.as_ref().map_or(-1, |calls| calls.processed());
             Frame::Heartbeat { sequence }.encode(self.socket.outgoing());
             return self.send(context).map(drop);
@@ -488,6 +519,8 @@ impl<'a> Exchange<'a> {
     /// Runs the checks that are due at each tick. An error ends the connection at once.
     fn check_progress(&mut self, tick: Duration) -> Result<(), End> {
         let limit = self.client_timeout();
+        // An earlier large message has grown the receive buffer, and other requests wait for memory. That
+        // buffer never shrinks, so only ending the connection frees it.
         if self.end.is_none() && self.socket.hoards_memory() {
             self.finish(refuse(&self.peer.app, "other requests need the memory of this connection").into());
         }
@@ -502,13 +535,16 @@ impl<'a> Exchange<'a> {
 
     /// Returns for how long the client may fail to read, or to send.
     fn client_timeout(&self) -> Duration {
+        // Only a client with a session has an allowed silence. Any other gets the server's read timeout.
         let usual = self.silence.of_client.unwrap_or(self.peer.app.settings().limits.pause.0);
+        // A connection is in the way if it holds memory for which other requests are waiting.
         let is_urgent = self.peer.app.is_stopping() || self.socket.is_in_the_way();
         if is_urgent { usual.min(SHORT_TIMEOUT) } else { usual }
     }
 
     /// Fails if the client has taken none of the waiting bytes for `limit`.
     fn check_client_reads(&mut self, tick: Duration, limit: Duration) -> Result<(), End> {
+        // `backlog` is a counter that rises as the client takes bytes, or `None` if no bytes are waiting.
         let stuck = self.for_socket.stuck(self.socket.backlog(), tick);
         if stuck >= limit { Err(End::Gone) } else { Ok(()) }
     }
@@ -521,26 +557,28 @@ impl<'a> Exchange<'a> {
         if self.for_service.stuck(progress, tick) < SERVICE_TIMEOUT {
             return Ok(());
         }
+        // `busy` is set if the service hasn't even admitted the staged calls.
         let error = if self.busy.is_some() { CallError::Busy } else { CallError::Timeout };
         Err(self.peer.failure(error).into())
     }
 
-    /// Fails if the client has been silent or idle for `limit`. Outgoing messages prove nothing, because the
-    /// kernel takes them for a client that is long gone.
+    /// Fails if, for `limit`, a client with a session has sent no bytes, or a client without one has sent no
+    /// request. A successful write to the socket doesn't show that the client is alive, because the kernel
+    /// accepts bytes for a client that is long gone.
     fn check_client_sends(&mut self, tick: Duration, limit: Duration) -> Result<(), End> {
         let has_session = self.silence.of_client.is_some();
         let progress = if has_session { self.progress_in_bytes() } else { self.progress_in_requests() };
         if self.for_requests.stuck(progress, tick) >= limit { Err(End::Idle) } else { Ok(()) }
     }
 
-    /// Returns the number of received bytes, which a client with a session must keep raising. Returns `None`
-    /// while the server is behind with reading them.
+    /// Returns the number of received bytes, which a client with a session must keep raising. Returns `None`,
+    /// which resets the timeout, while the server is behind with reading them.
     fn progress_in_bytes(&self) -> Option<u64> {
         if self.is_drained { Some(self.socket.received_bytes()) } else { None }
     }
 
-    /// Returns the number of requests, which a client without a session must keep raising. Returns `None`
-    /// while the client has something to wait for.
+    /// Returns the number of requests, which a client without a session must keep raising. Returns `None`,
+    /// which resets the timeout, while the client waits for outcomes or for the rate limit.
     fn progress_in_requests(&self) -> Option<u64> {
         let may_wait = self.is_waiting() || self.socket.backlog().is_some() || self.inbox.is_throttled();
         if may_wait { None } else { Some(self.requests) }
@@ -594,6 +632,8 @@ fn start_query<'a>(
     Ok(async move {
         let _held = memory;
         let name = if name.is_empty() { None } else { Some(&name[..]) };
+        // `after` is the sequence that the service must have processed before it runs the query. For a
+        // linearizable query, it is a special value, and the cluster supplies the sequence.
         if after == LINEARIZABLE {
             limits.after = read_index(&peer.app, &peer.service, limits).await?;
         }
