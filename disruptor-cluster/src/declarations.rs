@@ -1,4 +1,7 @@
 //! Declaring, changing and deleting cluster-wide pipelines.
+//!
+//! The cluster keeps one list of pipelines. A `Slot` is a name's entry in that list. It is vacant, holds the
+//! `Listing` of a declared pipeline, or holds a *tombstone*, which says that the pipeline was deleted.
 
 use std::collections::BTreeMap;
 
@@ -61,6 +64,7 @@ impl Cluster {
     pub fn withdraw(&self, name: &str) -> Result<bool, Error> {
         let slot = self.slot_of(name)?;
         let Some(known) = slot.listing() else { return Ok(false) };
+        // The tombstone names the id, so it can't delete a pipeline that was declared again meanwhile.
         self.put_tombstone(name, known.id)?;
         Ok(true)
     }
@@ -70,6 +74,7 @@ impl Cluster {
     /// # Errors
     /// Fails like [`list`](Self::list).
     pub fn declarations(&self) -> Result<BTreeMap<String, Declaration>, Error> {
+        // Vacant and deleted names have no listing, and are left out.
         let declared = |(name, slot): (String, Slot)| Some((name, slot.listing()?.into()));
         let only_name = None;
         Ok(self.list(only_name)?.slots.into_iter().filter_map(declared).collect())
@@ -84,6 +89,7 @@ impl Cluster {
         Ok(matches!(self.slot_of(name)?.content, Content::Deleted(_)))
     }
 
+    /// Reads this name's entry from the cluster's list. A name that isn't in the list gets a vacant slot.
     fn slot_of(&self, name: &str) -> Result<Slot, Error> {
         Ok(self.list(Some(name))?.slots.remove(name).unwrap_or_default())
     }

@@ -38,6 +38,7 @@ impl Attributes {
         if name.is_empty() || name.contains('=') || name.contains(char::is_control) {
             return refuse("has an invalid name");
         }
+        // `SEPARATOR` and NUL are control characters, and delimit the parts of the stored string.
         if value.contains(char::is_control) {
             return refuse("contains a control character");
         }
@@ -75,6 +76,8 @@ impl Attributes {
         Some(join(&kept, correlation))
     }
 
+    /// Returns the attributes as one string, with `SEPARATOR` and `name=value` for each, but without
+    /// `PREFIX`. Returns `None` if there are no attributes.
     pub(crate) fn encoded(&self) -> Option<&str> {
         if self.0.is_empty() { None } else { Some(&self.0) }
     }
@@ -82,6 +85,7 @@ impl Attributes {
 
 /// Returns the names and values of encoded attributes.
 pub(crate) fn pairs(encoded: &str) -> impl Iterator<Item = (&str, &str)> {
+    // The string begins with a separator, so its first piece is empty. `filter_map` drops that piece.
     encoded.split(SEPARATOR).filter_map(|pair| pair.split_once('='))
 }
 
@@ -99,7 +103,8 @@ pub(crate) fn join(encoded: &str, correlation: Option<&str>) -> String {
     }
 }
 
-/// Splits a stored string into the attributes and the correlation id.
+/// Splits a stored string into the encoded attributes and the correlation id, in that order. A string without
+/// `PREFIX` is a plain correlation id.
 pub(crate) fn split(stored: &str) -> (Option<&str>, Option<&str>) {
     let Some(rest) = stored.strip_prefix(PREFIX) else { return (None, Some(stored)) };
     match rest.split_once('\0') {

@@ -92,15 +92,20 @@ impl Consumer {
     /// Panics in the same cases as [`reject`](Self::reject).
     pub fn give_up(&mut self, reason: impl Into<String>) -> Result<(), Error> {
         let reason = reason.into();
+        // `named` is what the stream stores for this consumer. That includes its *exceptions*: the outcomes
+        // of the events that it has rejected or given up on.
         let LastEvent { named, sequence, stored } = self.last();
         let outcome = Outcome::Dead(cut_reason(&reason).to_owned());
+        // Reserve the exception's memory first, so that a full budget fails before the letter is written.
         self.make_room(named, &outcome)?;
         let letters = DeadLetters::of(&self.core)?;
-        // Check that this stream still owns the directory, but release the fence's guard before writing the
-        // dead letter. That write blocks while the disk is full, and the stream can't close while the guard
-        // is held. The dead-letter stream is protected by its own lock.
+        // `guard` fails if the stream has been closed and opened again, so that the directory has another
+        // owner. The dead letter is written outside `guard`, because that write blocks while the disk is
+        // full, and the stream can't close during `guard`. The dead-letter stream is protected by its own
+        // lock.
         self.core.consumers.fence.guard(|| Ok(()))?;
         letters.add(&named.name, [Failed { sequence, reason: &reason, stored }])?;
+        // Crash tests can stop here, with the dead letter stored but not the exception.
         files::point("dead.added");
         named.add_exception(sequence, outcome)
     }
@@ -114,7 +119,9 @@ impl DeadLetters {
             return Ok(Self { stream });
         }
         let options = stream_options(core);
+        // `guard` fails if the stream has been closed, and another owner has opened its directory since.
         let opened = core.consumers.fence.guard(|| options.open(core.directory.join(DIRECTORY)));
+        // If the error is damage to a file, `noticed` records it for the stream. It returns the same error.
         let stream = opened.map_err(|error| core.noticed(error))?;
         *open = Some(stream.clone());
         Ok(Self { stream })
@@ -138,7 +145,8 @@ impl DeadLetters {
         let mut receipts = Vec::new();
         for letter in letters {
             let payload = encode(consumer, letter);
-            // The checksum covers the event, because another event may have failed with the same sequence.
+            // The stream drops a message whose id it already has. The id includes a checksum, because a
+            // sequence alone doesn't name an event: after an event is lost, another one gets its sequence.
             let id = format!("{consumer}/{}/{:08x}", letter.sequence, crc32c::crc32c(&payload));
             let message = Message::new(&payload).id(&id);
             receipts.push(publisher.publish(message).map_err(|error| self.failed(&error))?);
@@ -149,21 +157,24 @@ impl DeadLetters {
         Ok(())
     }
 
-    /// Fails if the memory budget for `Use::Outcomes` is used up. This only probes it with one byte, because
-    /// it is the server that reserves the memory, for its index of the dead letters.
+    /// Fails if the memory budget has no room for more dead letters (`Use::Outcomes`). The memory itself is
+    /// reserved by the server, for its index of the dead letters. So this only reserves one byte as a test,
+    /// and frees it again.
     fn check_budget(&self) -> Result<(), Error> {
         let probe = self.stream.memory().try_reserve(Use::Outcomes, 1).ok_or(Error::TooManyOutcomes)?;
         drop(probe);
         Ok(())
     }
 
-    /// Adds a dead letter in another replica's stored format, unless it is already present. Returns its local
-    /// number.
+    /// Adds a dead letter from another replica, in its stored format, unless it is already present. Returns
+    /// its number on this replica.
     pub(crate) fn add_stored(&self, stored: &[u8]) -> Result<Sequence, Error> {
         let damaged = || Error::Damaged {
             path: self.stream.directory().to_owned(),
             reason: "a replicated dead letter can't be read",
         };
+        // The message keeps the letter's id, by which the stream recognises a duplicate. A message has no
+        // sequence, so the 0 is only a placeholder.
         self.publish(Event::decode(0, stored).ok_or_else(damaged)?.message())
     }
 
@@ -173,6 +184,7 @@ impl DeadLetters {
         let mut bytes = 0;
         let mut consumer = self.stream.consumer(Start::At(from));
         while bytes < max_bytes && consumer.try_next()?.is_some() {
+            // `try_next` returns the decoded event. Take the same event's stored bytes from the batch.
             let stored = consumer.batch.get(consumer.next - 1).expect("it was just read");
             bytes += stored.len();
             letters.push(stored.to_vec());
@@ -192,6 +204,7 @@ impl DeadLetters {
         Ok(batch)
     }
 
+    /// Publishes one dead letter, waits for its commit, and returns its number.
     fn publish(&self, message: Message<'_>) -> Result<Sequence, Error> {
         let receipt = self.stream.publisher().publish(message).map_err(|error| self.failed(&error))?;
         self.wait(&receipt)
@@ -274,14 +287,18 @@ impl DeadLetters {
 
 /// Returns the options for the stream that holds the dead letters of `core`.
 fn stream_options(core: &StreamCore) -> Options {
+    // A dead letter holds a whole event, and also the consumer's name and the reason.
     let max_letter_bytes = core.options.max_event.saturating_add(MAX_HEAD_BYTES).max(4 << 20);
-    // Use a small queue and window, because dead letters are few and rarely read.
+    // Dead letters are few and rarely read. So use a small queue (`ring`), and keep few recent events in
+    // memory (`window`).
     let options = Options::new()
         .ring(64)
         .window(1 << 20)
         .max_event(max_letter_bytes)
         .memory(core.options.memory.clone())
         .segment_size(segment_bytes(max_letter_bytes));
+    // The stream is nested in the directory of `core`, whose lock protects it too. It reports damaged files
+    // to the `findings` of `core`.
     let findings = Some(Arc::clone(core.findings()));
     Options { idle: core.options.idle.clone(), is_nested: true, findings, ..options }
 }
@@ -315,6 +332,7 @@ fn split<'a>(letter: &Event<'a>) -> Option<(&'a str, Failed<'a>)> {
     Some((consumer, Failed { sequence, reason, stored: fields.0 }))
 }
 
+/// Converts an event of the dead-letter stream into a `DeadLetter`. Returns `None` if it is malformed.
 fn decode<'a>(letter: &Event<'a>) -> Option<DeadLetter<'a>> {
     let (consumer, Failed { sequence, reason, stored }) = split(letter)?;
     let event = Event::decode(sequence, stored)?;

@@ -117,8 +117,10 @@ fn add_options(schema: &mut schemars::Schema) {
     }
 }
 
-/// Returns the schema of [`Limits`]. It also defines the types that only [`ServerOptions`] refers to, because
-/// [`add_options`] gets no generator.
+/// Returns the schema of [`Limits`].
+///
+/// As a side effect, it adds the definitions of `ServiceOptions` and `ScrubOptions` to the schema. The keys
+/// that [`add_options`] copies refer to them, but that function has no generator with which to add them.
 fn limits_schema(generator: &mut schemars::SchemaGenerator) -> schemars::Schema {
     generator.subschema_for::<ServiceOptions>();
     generator.subschema_for::<ScrubOptions>();
@@ -151,6 +153,8 @@ pub(crate) struct ServerParts {
 }
 
 impl ServerTable {
+    /// Distributes the table's keys over the three types. `options.defaults` is left empty, because it comes
+    /// from the file's table `defaults`.
     pub(crate) fn split(self) -> ServerParts {
         let Self {
             bind,
@@ -167,6 +171,8 @@ impl ServerTable {
             services,
         } = self;
         let (cluster, cluster_options) = cluster.map(ClusterTable::split).unzip();
+        // A `Grant` is a token with its scope. `Settings` has no field for the scopes, so it gets the bare
+        // tokens, and `ServerOptions` keeps the whole grants.
         let tokens = grants.iter().map(Grant::token).collect();
         ServerParts {
             server: Settings { bind, threads, tokens, tls, origins, limits, cluster },

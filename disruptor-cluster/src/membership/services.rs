@@ -3,6 +3,10 @@
 //! Each node numbers the changes to its pipeline list. Other nodes receive the latest change number by
 //! gossip, and request the changes that they are missing. A change therefore costs each node two small
 //! packets. A joining node fetches the list in chunks.
+//!
+//! `Services` is this node's own list, and has nothing to do with durable services. `Copied` is this node's
+//! copy of another node's list. The node with the copy sends an `Ask`, and gets a *part* in response: a
+//! `PartHead`, and then records. A record holds one pipeline, or the node's details (`About`).
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -138,6 +142,7 @@ impl Services {
             return Err(Error::TooMany { name, limit: MAX_PIPELINES });
         }
         self.record_change(&name);
+        // If a reader still holds the list, `make_mut` clones it, and the reader keeps the old version.
         Arc::make_mut(&mut self.pipelines).insert(name, pipeline);
         Ok(true)
     }
@@ -157,6 +162,8 @@ impl Services {
         self.name_by_change.remove(&change);
         Arc::make_mut(&mut self.pipelines).remove(name);
         self.last += 1;
+        // No record describes a removal. Other nodes notice that this number has changed, and fetch the whole
+        // list again.
         self.removed = self.last;
         true
     }
@@ -184,6 +191,7 @@ impl Services {
         let mut covered = since.max(1);
         for (&change, name) in self.name_by_change.range(since + 1..) {
             let record = pipeline_record(&self.pipelines[name]);
+            // `put_record` puts one byte with the length before the record.
             let bytes_with_length = 1 + record.len();
             if PART_HEAD_BYTES + records.len() + bytes_with_length > room {
                 return covered;
@@ -191,10 +199,12 @@ impl Services {
             put_record(records, &record);
             covered = change;
         }
+        // All changes fit. `last` is beyond `covered` if the last change was a removal, which has no record.
         self.last
     }
 }
 
+/// Encodes a node's details. A missing HTTP address is written as an empty text.
 fn about_record(about: &About) -> Vec<u8> {
     let mut record = vec![ABOUT];
     put_record(&mut record, about.version.as_bytes());
@@ -239,7 +249,9 @@ pub(super) struct Copied {
     pipelines: Arc<BTreeMap<String, Pipeline>>,
     /// A list that is only partly received. The previous list stays visible until the new list is complete.
     coming: Option<BTreeMap<String, Pipeline>>,
+    /// The last change that the copy has.
     have: u64,
+    /// The change number of the list's last removal, as of the last part that was applied.
     removed: u64,
 }
 
@@ -257,11 +269,13 @@ impl Copied {
         Ask { have: self.have, removed: self.removed }
     }
 
-    /// Applies a part that `Services::part` has encoded. Returns whether the copy is now up to date, or
-    /// `None` if the part is out of sequence.
+    /// Applies a part that `Services::part` has encoded. Returns `Some(true)` if the copy is now up to date,
+    /// and `Some(false)` if further parts must be fetched. Returns `None`, and changes nothing, if the part
+    /// doesn't continue the copy, for example because it has arrived twice or late.
     pub(super) fn apply(&mut self, mut part: &[u8]) -> Result<Option<bool>, Refused> {
         let head = PartHead::read(&mut part)?;
         if self.starts_over_with(&head) {
+            // Collect the new list separately. The old one stays visible until the new one is complete.
             self.coming = Some(BTreeMap::new());
         } else if !self.continues_with(&head) {
             return Ok(None);

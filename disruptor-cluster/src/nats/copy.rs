@@ -1,4 +1,13 @@
 //! Writes records into the stream of a standby.
+//!
+//! The *log* is the pipeline's replicated log in JetStream. Each of its *records* holds events, a change to
+//! the consumers, or a new leader, and has headers, which are its *stamp*. The *checkpoint* stores how far
+//! this replica has read the log, and which leader it follows. A *snapshot* is here the state of the log up
+//! to one record. A replica that can't catch up from the log alone gets it from the leader, and then copies
+//! the events up to that record.
+//!
+//! A *term* begins when a leader is elected, and has one or more *epochs*. Each epoch begins with a
+//! `Record::Leader`.
 
 use std::cmp::Ordering;
 
@@ -50,7 +59,8 @@ impl<'a> StreamCopy<'a> {
     ) -> Result<Self, Error> {
         let replica = Replica::new(stream)?;
         // The replica has fewer events than its checkpoint says, which happens if a truncation was
-        // interrupted, or an operator has truncated it. It must catch up from the leader.
+        // interrupted, or an operator has truncated it. It must catch up from the leader. Until then it gives
+        // up its rank, which is its standing in elections.
         if replica.next_sequence() < checkpoint.next {
             checkpoint.next = replica.next_sequence();
             checkpoint.needs_snapshot = true;
@@ -77,6 +87,8 @@ impl<'a> StreamCopy<'a> {
     /// Whether this replica may accept a new term before a majority has. With three or more voters, the
     /// replica must not be ahead of where the term's leader was at its election.
     pub(super) fn is_admitted_by(&self, term: &Term) -> bool {
+        // "Ahead" compares, in this order: the last term that the replica has caught up with (its rank), the
+        // end of its events, and the number of its last record.
         let own_history = History { ballot: self.checkpoint.rank(), end: self.replica.next_sequence() };
         let own_last_record = self.checkpoint.record();
         term.admits(own_history, own_last_record)
@@ -88,10 +100,13 @@ impl<'a> StreamCopy<'a> {
         if self.is_quorum { self.stream.committed() } else { 0 }
     }
 
-    /// Applies the log's next record, which must be [valid](NatsCheckpoint::counts). The checkpoint advances
+    /// Applies the log's next record. The caller has checked that the record is
+    /// [valid](NatsCheckpoint::counts), so it isn't a late one from an earlier epoch. The checkpoint advances
     /// only if the result is `Taken::Yes`.
     pub(super) fn take(&mut self, record: &Record, stamp: &Stamp) -> Result<Taken, Error> {
-        // An empty record of events stands for the large record whose chunks came just before it.
+        // A record of events that is too large for the log arrives in chunks, which are assembled in
+        // `large_events`. An empty record of events follows the last chunk, and means: apply the large
+        // record.
         let is_placeholder = matches!(record, Record::Events { lengths, .. } if lengths.is_empty());
         let large = self.large_events.take();
         match &large {
@@ -100,8 +115,9 @@ impl<'a> StreamCopy<'a> {
         }
     }
 
-    /// Applies a record that doesn't stand for another one. If the result is `Taken::Yes`, the checkpoint has
-    /// moved past it.
+    /// Applies a record as it is. `take` has already replaced a placeholder by its large record. Returns
+    /// `Foreign` if something is missing between this replica and the record. If the result is `Taken::Yes`,
+    /// the checkpoint has moved past the record.
     fn take_whole(&mut self, record: &Record, stamp: &Stamp) -> Result<Taken, Error> {
         if !self.follows_on(record, stamp) {
             return Ok(Taken::Foreign);
@@ -123,16 +139,20 @@ impl<'a> StreamCopy<'a> {
     /// Whether this replica wrote the record. A former leader rereads its own records.
     fn has_written(&self, record: &Record) -> bool {
         match record {
+            // `instance` identifies a replica's directory.
             Record::Leader(leader) => leader.instance == self.checkpoint.instance,
+            // Other records don't name their writer, which is the last leader that the log has named.
             _ => self.checkpoint.is_leader(),
         }
     }
 
     /// Whether this record continues what this replica has, with nothing missing in between.
     fn follows_on(&self, record: &Record, stamp: &Stamp) -> bool {
+        // The record may be applied only by a replica that has all events below this sequence.
         let needed_end = record.needs();
         let has_gap = if self.has_written(record) {
-            // A former leader rereads its own record. It can also rely on events that never reached the log.
+            // A former leader rereads its own record. Its stream may have events that never reached the log,
+            // and those count too.
             needed_end > self.replica.next_sequence()
         } else {
             // The log can have gaps. The leader skips events that retention removed before they were sent,
@@ -140,11 +160,13 @@ impl<'a> StreamCopy<'a> {
             let end_read_from_log = self.checkpoint.next;
             needed_end > end_read_from_log || self.lacks_start_of_awaited_state(record)
         };
+        // The stamp has the checksum of the record before it, which must be the last one that was read.
         !has_gap && self.checkpoint.is_continued_by(stamp)
     }
 
-    /// Whether the record is a chunk of a state whose earlier chunks this replica lacks, as after a restart.
-    /// Only awaited states count: those of notes and groups, whose changes are acknowledged once replicated.
+    /// Whether the record is a later chunk of a consumer's saved state, and this replica lacks the earlier
+    /// chunks, as after a restart. Only *awaited* states count: those of notes and groups. Their changes are
+    /// acknowledged to a client once they are replicated, so this replica must not skip one.
     fn lacks_start_of_awaited_state(&self, record: &Record) -> bool {
         let Record::State(part) = record else { return false };
         let is_later_chunk = part.offset > 0;
@@ -161,12 +183,16 @@ impl<'a> StreamCopy<'a> {
         }
     }
 
-    /// Decides whether this replica can follow the leader of this term.
+    /// Decides whether this replica can follow the leader of this term. `Foreign` means that it can't do so
+    /// through the log, and `After` that it must first truncate events that the leader lacks.
     fn check_term(&self, term: &Term) -> Taken {
+        // A leader begins further epochs within its term. This replica has accepted that term already.
         let is_current_term = term.id == self.checkpoint.term_id();
         if is_current_term {
             return Taken::Yes;
         }
+        // With `quorum`, a replica that is ahead of the new leader may have acknowledged events that the
+        // leader lacks, so it must not accept the term.
         let may_accept = !self.is_quorum || self.is_admitted_by(term);
         // A rebuild restarts the log, so it doesn't continue the records that this replica has read.
         if term.is_rebuild || !may_accept {
@@ -176,7 +202,8 @@ impl<'a> StreamCopy<'a> {
         self.follow_from(leader_end_at_election)
     }
 
-    /// Accepts any leader, though a new one may first need a truncation.
+    /// Accepts a leader of an earlier version, which sends no term. If the leader is new to this replica, the
+    /// result may first ask to truncate the events that the leader lacks.
     fn check_leader_without_term(&self, leader: &Leader) -> Taken {
         let is_this_replica = leader.instance == self.checkpoint.instance;
         let is_same_leader = self.checkpoint.leader.as_ref().is_some_and(|it| it.instance == leader.instance);
@@ -186,15 +213,17 @@ impl<'a> StreamCopy<'a> {
     /// Accepts a new leader whose events end at `leader_end`. If this replica has more events, the result
     /// asks for a truncation first.
     fn follow_from(&self, leader_end: Sequence) -> Taken {
-        // Never truncate acknowledged events. This replica may be rereading an old leader record, and have
-        // acknowledged events from later in the log.
+        // Never truncate acknowledged events, which are those below `promised`. They can lie beyond
+        // `leader_end` if this replica is rereading an old leader record, and got them from later in the log.
         let kept_end = leader_end.max(self.promised());
         if self.replica.next_sequence() > kept_end { Taken::After(Next::Cut(kept_end)) } else { Taken::Yes }
     }
 
-    /// Compares the events that this replica already has with the given ones, and appends the rest. If an
-    /// event differs, nothing is appended: the result is `Foreign` if that event is acknowledged, and
-    /// otherwise asks for a truncation at that event.
+    /// Compares the events that this replica already has with the given ones, and appends the rest. The given
+    /// events begin at the sequence `first`, and `lengths` divides `bytes` among them.
+    ///
+    /// If an event differs, nothing is appended. The result is then `Foreign` if this replica's event is
+    /// acknowledged, and otherwise asks for a truncation at that event.
     pub(super) fn take_events(
         &mut self,
         first: Sequence,
@@ -212,6 +241,7 @@ impl<'a> StreamCopy<'a> {
                 None => {}
             }
         }
+        // Keep only the events from `own_end` on, which this replica lacks.
         fill(&mut self.batch, first, lengths, bytes, own_end);
         let has_new_events = !self.batch.ends().is_empty();
         if has_new_events {
@@ -220,8 +250,10 @@ impl<'a> StreamCopy<'a> {
         Ok(Taken::Yes)
     }
 
-    /// Returns the first of these events that differs from this replica's.
+    /// Returns the first of these events that differs from this replica's. Events that this replica doesn't
+    /// have aren't compared.
     pub(super) fn first_difference(&mut self, theirs: &Batch) -> Result<Option<Sequence>, Error> {
+        // `read_stored` sees only events that are on the disk. It reads them into `self.batch`.
         self.sync()?;
         self.source.read_stored(theirs.first()..theirs.end(), &mut self.batch, usize::MAX)?;
         let own = &self.batch;
@@ -235,20 +267,23 @@ impl<'a> StreamCopy<'a> {
         })
     }
 
-    /// Whether the consumers on this disk take precedence over those in the log.
+    /// Whether the consumers' states on this disk take precedence over those in the log. That can only be so
+    /// for a former leader, which is rereading the records that it has written.
     fn trusts_own_disk(&self) -> bool {
         let is_former_leader = self.checkpoint.is_leader();
         if !is_former_leader {
             return false;
         }
-        // Without a quorum, this disk may be the only one that has an acknowledged change. With a quorum, a
-        // majority has each such change. The log is then safer, because this disk may have been rolled back.
+        // Without a quorum, this disk may be the only one that has an acknowledged change to a consumer. With
+        // a quorum, a majority has each such change. The log is then safer, because this disk may have been
+        // rolled back.
         let has_quorum = self.is_quorum && self.checkpoint.voters().len() >= MIN_QUORUM_VOTERS;
         !has_quorum
     }
 
-    /// Whether this replica keeps its own saved state of this consumer, and ignores the one in the log.
-    /// `logged_at` is the position at which the log's state was saved.
+    /// Whether this replica keeps its own saved state of this consumer, and ignores the one in the log. Only
+    /// a former leader does so, because it may have saved a newer state than it has sent. `logged_at` is the
+    /// position at which the log's state was saved.
     fn keeps_own(&self, consumer: &str, logged_at: Sequence) -> bool {
         let is_former_leader = self.checkpoint.is_leader();
         if !is_former_leader {
@@ -319,7 +354,8 @@ impl<'a> StreamCopy<'a> {
         Ok(())
     }
 
-    /// Removes a consumer, unless this disk takes precedence over the log.
+    /// Removes a consumer, as the log says. A former leader that trusts its own disk more than the log
+    /// ignores the removal.
     fn take_removal(&mut self, consumer: &str) -> Result<(), Error> {
         if !self.trusts_own_disk() {
             self.replica.remove_consumer(consumer)?;
@@ -330,8 +366,9 @@ impl<'a> StreamCopy<'a> {
     /// Stores a dead letter that the leader has sent.
     pub(super) fn add_dead_letter(&mut self, stored: &[u8]) -> Result<(), Error> {
         let own_number = self.replica.add_dead_letter(stored)?;
-        // The checkpoint counts this replica's oldest dead letters that are known to be in the log. The count
-        // must not skip a letter, because as a leader this replica would resend only the letters beyond it.
+        // `dead_letters` says that this replica's letters below that number are known to be in the log. As a
+        // leader, this replica would send only the letters from that number on. So advance it only if this
+        // letter is the very next one. Otherwise an earlier letter might never be sent.
         if own_number == self.checkpoint.dead_letters {
             self.checkpoint.dead_letters += 1;
         }
@@ -339,7 +376,8 @@ impl<'a> StreamCopy<'a> {
     }
 }
 
-/// Whether `part` is the next chunk of the value that `parts` collects.
+/// Whether `part` is the next chunk of the value that `parts` collects. A value is identified by its consumer
+/// and by `next`, which for a saved state is its position.
 fn continues(parts: &SavedState, part: &StatePart) -> bool {
     (&parts.consumer, parts.next, parts.bytes.len()) == (&part.consumer, part.next, part.offset)
 }

@@ -2,6 +2,10 @@
 //!
 //! Messages are encoded with `postcard`. Earlier versions ignore trailing bytes, so newer fields are appended
 //! as a second value.
+//!
+//! The *log* is the pipeline's replicated log in JetStream, which consists of *records*. A *term* is one
+//! leader's time in office, and its *ballot* orders it among the terms. "Earlier versions" are earlier
+//! releases of this program, which can run in the same cluster.
 
 use std::time::Duration;
 
@@ -139,7 +143,8 @@ impl Rpc {
         Self { node: Some(node.to_owned()), ..self.clone() }
     }
 
-    /// Returns the subject for requests, which go to the chosen node, or else to the leader.
+    /// Returns the subject for requests, which go to the node chosen with `to_node`, or else to the leader. A
+    /// damaged replica chooses a node in order to fetch intact events from it, which is called *salvage*.
     fn requests(&self) -> String {
         match &self.node {
             Some(node) => format!("{}.{node}", self.own("salvage")),
@@ -158,6 +163,7 @@ impl Rpc {
         format!("{}.{kind}.{}", self.prefix, self.id)
     }
 
+    /// Returns the header with the log's id, which the receiver checks with `is_own`.
     fn headers(&self) -> HeaderMap {
         let mut headers = HeaderMap::new();
         headers.insert(LOG_ID, self.id.as_str());
@@ -179,6 +185,7 @@ impl Rpc {
         self.subscribe(self.shared("beat")).await
     }
 
+    /// Subscribes to the requests for the leader or, after `to_node`, to those for that node.
     pub(super) async fn subscribe_asks(&self) -> Result<Subscriber, Error> {
         self.subscribe(self.requests()).await
     }
@@ -200,17 +207,20 @@ impl Rpc {
         }
     }
 
+    /// Sends the leader's heartbeat to all replicas. Earlier versions read only the first values of the
+    /// tuple.
     pub(super) async fn beat(&self, beat: Beat, term: TermBeat, divergence: Option<&Divergence>) {
         self.send(self.shared("beat"), &(beat, term, divergence)).await;
     }
 
-    /// Reads a heartbeat of this pipeline.
+    /// Decodes a heartbeat. Returns `None` if it is malformed, or belongs to another pipeline with this name.
     pub(super) fn read_beat(&self, message: &Message) -> Option<Heartbeat> {
         if !self.is_own(message) {
             return None;
         }
         let (beat, rest) = postcard::take_from_bytes(&message.payload).ok()?;
-        // Earlier versions send no divergence, or not even a term.
+        // `beat` is followed by the term and an optional divergence. Earlier versions omit the divergence, or
+        // both. `flatten` treats an omitted divergence like one that was sent as `None`.
         Some(match decode_both::<TermBeat, Option<Divergence>>(rest) {
             Some((term, divergence)) => {
                 Heartbeat { beat, term: Some(term), divergence: divergence.flatten() }
@@ -250,16 +260,18 @@ impl Rpc {
         .await;
     }
 
-    /// Polls all replicas for their histories. Returns the inbox for their responses.
+    /// Asks all replicas how far their events reach, for an election. Returns the inbox for their responses.
     pub(super) async fn poll(&self) -> Option<Subscriber> {
         self.ask_all("poll").await
     }
 
-    /// Asks all nodes that have a replica, open or not, for their names.
+    /// Asks all nodes that have a replica, open or not, for their names. Returns the inbox for their
+    /// responses. A damaged replica does this to find the nodes from which it can salvage intact events.
     pub(super) async fn call_roll(&self) -> Option<Subscriber> {
         self.ask_all("salvage").await
     }
 
+    /// Subscribes to the requests of `call_roll`.
     pub(super) async fn subscribe_roll_calls(&self) -> Result<Subscriber, Error> {
         self.subscribe(self.own("salvage")).await
     }
@@ -273,13 +285,14 @@ impl Rpc {
         Some(responses)
     }
 
-    /// Sends a request, and returns its response, if any.
+    /// Sends a request to the leader, or to the node chosen with `to_node`, and returns the response. Returns
+    /// `None` if NATS fails, or no response comes in time.
     pub(super) async fn ask(&self, ask: &(impl Serialize + Sync)) -> Option<Bytes> {
         let response = self.client.request_with_headers(self.requests(), self.headers(), encode(ask).into());
         Some(response.await.ok()?.payload)
     }
 
-    /// Sends a request that has no response.
+    /// Sends the leader a request that has no response.
     pub(super) async fn notify(&self, ask: &Ask) {
         self.send(self.shared("ask"), ask).await;
     }

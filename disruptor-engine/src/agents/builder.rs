@@ -18,10 +18,13 @@ use crate::{Options, Stream};
 pub struct EngineBuilder<M: MessageType> {
     pub(super) agents: Vec<AgentOptions<M>>,
     pub(super) ring: Option<usize>,
+    /// The settings for the ring of an in-memory engine, as closures that are applied to the ring's builder
+    /// when the engine starts.
     pub(super) memory: Vec<ring::Configure<M>>,
     pub(super) durable: Option<(Log, Codec<M>)>,
     pub(super) stream: Options,
     pub(super) alerts: Option<(AlertLimits, Hook)>,
+    /// The cores and the priority for agents that have none of their own.
     pub(super) places: Places,
     #[cfg(feature = "config")]
     pub(super) config: Option<crate::config::EngineConfig>,

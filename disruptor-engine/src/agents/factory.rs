@@ -8,6 +8,7 @@ use super::{Agent, MessageType};
 
 /// Creates agents of one type.
 pub(super) trait Factory<M: MessageType>: Send + Sync {
+    /// Creates an agent for a durable engine, which calls it through the trait object.
     fn make(&self) -> Box<dyn Agent<M>>;
 
     /// Creates an agent, and feeds it in-memory messages. The loop knows the agent's type, so the compiler

@@ -36,6 +36,7 @@ impl Document {
         let failed = |text: String| Problem { file: Some(name.clone()), ..Problem::new(text) };
         let mut bytes = Vec::new();
         let file = File::open(path).map_err(|error| failed(format!("cannot open the file: {error}")))?;
+        // Read one byte more than the limit, to tell a file that is too large from one that just fits.
         let read = file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes);
         read.map_err(|error| failed(format!("cannot read the file: {error}")))?;
         if bytes.len() as u64 > MAX_FILE_BYTES {
@@ -57,6 +58,7 @@ impl Document {
             ConfigError { problems }
         };
         let text = decode(bytes).map_err(|error| in_this_file(error.problems))?;
+        // The extension decides. The content is examined even then, to explain a wrong extension below.
         let detected = Format::of_text(&text);
         let format = Format::of_name(name).unwrap_or(detected);
         let root = match format.parse(&text) {
@@ -96,11 +98,12 @@ impl Document {
     /// # Errors
     /// Fails like [`parse`](Self::parse) if `json` isn't JSON.
     pub fn replace(&mut self, pointer: &str, json: &str) -> Result<(), ConfigError> {
-        // The parser expects a table at the top.
+        // The parser expects a table at the top, so wrap the value in one, and take it out again below.
         let mut parsed = Self::parse("value.json", format!("{{\"value\": {json}}}").as_bytes())?.root;
         if let Some(old) = self.root.get_mut(pointer)
             && let Some(mut new) = parsed.take("/value")
         {
+            // The new value's byte ranges refer to the wrapper's text. Give it the old value's range instead.
             new.value.move_to(&old.range);
             *old = new.value;
         }
@@ -134,8 +137,10 @@ impl Document {
     /// Converts a deserialization error into a problem with its file, line and column.
     fn problem_of(&self, mut fault: read::Fault) -> api::Problem {
         let own_range = fault.take_range();
+        // `absent` lists the unsupported keys that have a hint of their own. `self.place` adds the file, line
+        // and column of the value that the problem's JSON pointer names.
         let mut problem = self.place(fault.into_problem(self.absent));
-        // An error with a range of its own is shown there, and not at the value that its pointer names.
+        // If the error has its own byte range in the text, show it there instead.
         if let Some(range) = own_range {
             let (line, column) = place(&self.text, range.start);
             problem.line = Some(line);
@@ -148,6 +153,7 @@ impl Document {
     /// validation finds after [`get`](Self::get).
     #[must_use]
     pub fn locate(&self, problem: Problem) -> Problem {
+        // `place` works on the API's problem type, so convert to that type and back.
         self.place(problem.into()).into()
     }
 
@@ -160,6 +166,7 @@ impl Document {
     /// Adds the file, line and column of the value at the problem's pointer.
     fn place(&self, problem: api::Problem) -> api::Problem {
         let (line, column) = place(&self.text, self.offset_in_text(&problem));
+        // `build!` stands in for a struct expression, which a `non_exhaustive` type doesn't allow here.
         api::build!(api::Problem {
             file: file(&self.name).map(Box::from),
             line: Some(line),
@@ -174,7 +181,8 @@ impl Document {
         let found = self.root.find(problem.pointer.as_deref().unwrap_or_default());
         let range = &found.node.range;
         match (&found.node.value, problem.offset) {
-            // The problem names a byte within a string, which may be quoted or escaped in the text.
+            // `offset` is a byte within the string's value, such as the place of an error in a filter. The
+            // text may have quotes and escapes, so `find_byte` looks for the matching byte there.
             (Value::Text(value), Some(offset)) if found.is_exact => {
                 range.start + find_byte(&self.text[range.clone()], value, offset as usize)
             }
@@ -191,6 +199,7 @@ impl Document {
     }
 }
 
+/// Returns the file name for a problem. A document with an empty name has none.
 fn file(name: &str) -> Option<String> {
     if name.is_empty() { None } else { Some(name.to_owned()) }
 }

@@ -33,7 +33,7 @@ pub(super) struct Entry {
 
 impl Node {
     /// Returns the node at a JSON pointer, with the range of its key. If there is no such node, returns its
-    /// closest existing ancestor.
+    /// closest existing ancestor, and `is_exact` is false.
     pub(super) fn find(&self, pointer: &str) -> Found<'_> {
         let mut found = Found { node: self, key_range: None, is_exact: true };
         for segment in segments(pointer) {
@@ -62,8 +62,11 @@ impl Node {
         }
     }
 
-    /// Marks the node at a JSON pointer as removed. Returns false if there is no such node, if it is the
-    /// root, or if it was removed before.
+    /// Replaces the value at a JSON pointer with `Value::Removed`, once its error has been reported. The
+    /// document can then be deserialized again, to find its next error. Unlike `take`, this leaves the key or
+    /// the list's item in place.
+    ///
+    /// Returns false if there is no such node, if it is the root, or if it was removed before.
     pub(super) fn remove(&mut self, pointer: &str) -> bool {
         let mut node = self;
         for segment in segments(pointer) {
@@ -110,7 +113,8 @@ impl Node {
         let Some((parent, _)) = pointer.rsplit_once('/') else { return false };
         let Some(key) = segments(pointer).last() else { return false };
         if self.get_mut(parent).is_none() {
-            // The missing table has no place in the source, so it gets that of the entry's key.
+            // The new table isn't in the source text, so it gets the byte range of the entry's key. If it
+            // can't be added, the check below returns false.
             self.insert_empty_table(parent, &entry.key_range);
         }
         let Some(Self { value: Value::Table(siblings), .. }) = self.get_mut(parent) else { return false };
@@ -121,14 +125,16 @@ impl Node {
         true
     }
 
-    /// Tries to add an empty table at a JSON pointer, with `range` as its place in the source.
+    /// Tries to add an empty table at a JSON pointer, with `range` as the byte range of its key and value.
+    /// `insert` calls this again for each further table that is missing on the way.
     fn insert_empty_table(&mut self, pointer: &str, range: &Range<usize>) {
         let table = Self { range: range.clone(), value: Value::Table(Vec::new()) };
         // `insert` takes the key from the pointer.
         self.insert(pointer, Entry { key: String::new(), key_range: range.clone(), value: table });
     }
 
-    /// Gives this node and everything in it another place in the source.
+    /// Sets the byte range of this node, and of every key and value in it. Errors about them are then shown
+    /// at that range of the source. The tree itself doesn't change.
     pub(super) fn move_to(&mut self, range: &Range<usize>) {
         self.range = range.clone();
         match &mut self.value {
@@ -147,7 +153,7 @@ impl Node {
         }
     }
 
-    /// Whether a direct child of this node was removed.
+    /// Whether `remove` has replaced a direct child of this node with `Value::Removed`.
     pub(super) fn has_removed_parts(&self) -> bool {
         match &self.value {
             Value::List(items) => items.iter().any(|item| matches!(item.value, Value::Removed)),
@@ -168,7 +174,7 @@ fn segments(pointer: &str) -> impl Iterator<Item = String> {
     pointer.split('/').skip(1).map(|segment| segment.replace("~1", "/").replace("~0", "~"))
 }
 
-/// Returns a key as a segment of a JSON pointer.
+/// Returns a key as a segment of a JSON pointer, with its leading slash: `a/b` becomes `/a~1b`.
 pub(super) fn segment(key: &str) -> String {
     format!("/{}", key.replace('~', "~0").replace('/', "~1"))
 }

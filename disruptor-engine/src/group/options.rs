@@ -175,6 +175,7 @@ impl GroupError {
 impl From<Error> for GroupError {
     fn from(error: Error) -> Self {
         match error {
+            // `Fenced` means that the stream was closed, and its directory may have another owner by now.
             Error::Fenced => Self::Closed,
             error => Self::Stream(error.into()),
         }

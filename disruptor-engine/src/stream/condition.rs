@@ -4,6 +4,9 @@
 //! publishers. Then it locks the queue, and appends its events unless an
 //! [uncommitted event](super::in_flight) affects the condition. In that case the check is repeated after the
 //! commit, so a conflict always names a committed event.
+//!
+//! A queue's *epoch* counts how often the journal has been reopened after a failure. Each reopening creates a
+//! new queue.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -76,9 +79,10 @@ impl<'a> Check<'a> {
         condition: Condition<'a>,
     ) -> Result<Self, PublishError> {
         let queue = Arc::clone(inlet.open_queue(core)?);
-        // Make publishers record the keys of their uncommitted events, which `send` must see.
+        // Make publishers record the keys of their uncommitted events, which `send` must see. They begin at
+        // the stream's first conditional append, so only the keys from `tracked_from` on are recorded.
         let tracked_from = core.in_flight.track(|| queue.next_sequence());
-        // The check may have to wait for the commit of events whose sync was put off.
+        // Start any sync that a publisher has delayed, because the check may have to wait for that commit.
         core.hurry();
         let committed = register_check(core);
         let has_untracked = committed < end_of_untracked(&queue, tracked_from);
@@ -94,6 +98,7 @@ impl<'a> Check<'a> {
 
     /// Sets `actual` to the last committed event of this key, and notes how far back the stream reaches.
     fn look_up(&mut self, key: &str) -> Result<(), PublishError> {
+        // Ask the key index for the key's last event below `committed`.
         let count = 1;
         let found = self.core.find_last(key, self.committed, count);
         let found = found.map_err(|error| PublishError::Unavailable { reason: error.to_string() })?;
@@ -102,8 +107,9 @@ impl<'a> Check<'a> {
         Ok(())
     }
 
-    /// Adapts the condition to the retry of a partly stored request. `last` is the last event that the
-    /// earlier attempt has stored, and becomes the event that the condition expects. `None` changes nothing.
+    /// Adapts the condition for a retry, if the request's earlier attempt has stored some of its events.
+    /// Those events would make the original condition fail. So the condition expects `last` instead, which is
+    /// the last of them. `None` changes nothing.
     pub(super) fn continuing(mut self, last: Option<Sequence>) -> Self {
         self.condition.last = last.or(self.condition.last);
         self
@@ -130,7 +136,8 @@ impl<'a> Check<'a> {
         (self.committed..self.queue.next_sequence()).contains(&expected)
     }
 
-    /// Whether the result depends on events that retention has removed.
+    /// Whether the condition can't be checked, because retention may have removed the key's last event.
+    /// Always false for a condition without a key, whose `first_retained` stays 0.
     fn depends_on_removed(&self) -> bool {
         let asks_only_for_retained = self.condition.ignores_removed && self.condition.last.is_none();
         if asks_only_for_retained {
@@ -146,14 +153,18 @@ impl<'a> Check<'a> {
         match self.condition.key {
             // An event whose key wasn't recorded may have any key.
             Some(_) if self.has_untracked => true,
+            // Look for this key among the events that were published from the sequence `committed` on.
             Some(key) => self.core.in_flight.records().has_key(key, self.queue.epoch, self.committed),
             // Any newer event changes the stream's last event.
             None => next != self.committed,
         }
     }
 
-    /// Appends encoded events if the condition holds. Returns [`PublishError::Full`] if the check must be
-    /// repeated, because the result depends on uncommitted events or the queue has no room.
+    /// Appends encoded events if the condition holds. `stored` has their bytes, and `ends` has the offset at
+    /// which each one ends.
+    ///
+    /// Returns [`PublishError::Full`] if the check must be repeated, because the result depends on
+    /// uncommitted events or the queue has no room.
     pub(super) fn send(self, stored: &mut Vec<u8>, ends: &[usize]) -> Result<Sent, PublishError> {
         check_size(stored, ends)?;
         self.compare_with_committed()?;
@@ -161,17 +172,20 @@ impl<'a> Check<'a> {
         let queue = &*self.queue;
         let waits = false;
         let events = Prepared::new(stored, ends);
-        // If the queue has closed, the next attempt joins the new queue, or reports the journal's failure.
+        // Reserve the events' memory, and lock the queue. A closed queue is reported as `Full` too: the next
+        // attempt then uses the new queue, or reports the journal's failure.
         let mut appender = core.make_room_for(queue, events.encoded(), waits).or(Err(PublishError::Full))?;
         // The appender holds the queue's lock, so no event can get between this check and the append.
         if self.depends_on_uncommitted(appender.next_sequence()) {
             return Err(PublishError::Full);
         }
+        // Without events, the call only checks the condition.
         if ends.is_empty() {
             return Ok(Sent { epoch: queue.epoch, first: None });
         }
         let is_atomic = true;
         core.fill(&mut appender, queue.epoch, events, is_atomic);
+        // Publish the events, and unlock the queue. The zero duration means that their sync doesn't linger.
         let first = appender.finish(ends.len(), Duration::ZERO);
         Ok(Sent { epoch: queue.epoch, first: Some(first) })
     }
@@ -188,12 +202,13 @@ fn register_check(core: &StreamCore) -> Sequence {
 }
 
 /// Returns the sequence below which a check can't see the keys of uncommitted events. The check must wait
-/// until the events below it are committed.
+/// until the events below it are committed. Publishers have recorded the keys from `tracked_from` on.
 fn end_of_untracked(queue: &Queue, tracked_from: Sequence) -> Sequence {
     // The keys of the events below `tracked_from` weren't recorded. A journal failure may have lost some of
     // these events, so count only those that exist.
     let unrecorded_end = tracked_from.min(queue.next_sequence());
-    // A check also ignores the keys of earlier epochs, whose events lie below the queue's first sequence.
+    // A check also ignores the keys that were recorded for an earlier queue, before a journal failure. Those
+    // events lie below `base`, the first sequence of this queue.
     unrecorded_end.max(queue.base)
 }
 
@@ -209,6 +224,7 @@ fn check_size(stored: &[u8], ends: &[usize]) -> Result<(), PublishError> {
 
 impl Drop for Check<'_> {
     fn drop(&mut self) {
+        // Undo `register_check`, so that the keys that were kept for this check may be dropped.
         self.core.in_flight.records().end_check(self.committed);
     }
 }

@@ -2,8 +2,11 @@
 //!
 //! The journal removes whole segments by age or size. This module tells it which events must stay anyway:
 //! those that a consumer needs now or after a restart, those that the file of timers doesn't cover, and those
-//! that a publisher holds for their ids. Keeping too much is always safe, so a step that fails only removes
-//! less.
+//! under a hold. Keeping too much is always safe, so a step that fails only removes less.
+//!
+//! A *hold* is a publisher's request to keep its next events for some time. A stream that opens rebuilds its
+//! message ids from its events, so it recognises a duplicate only while the original exists. Ids count only
+//! within the *id window*, which is a fixed number of the latest events.
 //!
 //! With [`Options::share_retention`](crate::Options::share_retention), only the leader looks at ages and
 //! sizes, so that a failover never changes which events exist. The first event to keep passes three steps:
@@ -68,8 +71,8 @@ struct State {
     round: u64,
 }
 
-/// Holds retention back while a group moves to an earlier event, which retention sees only once
-/// the position is stored.
+/// Holds retention back while a group moves to an earlier event. Retention sees the group's new position only
+/// once it is stored, and could remove the group's events until then.
 pub(crate) struct RetentionPause<'a> {
     core: &'a StreamCore,
     /// A journal that decides by itself removes no segment that is being read, and so no later one.
@@ -81,17 +84,18 @@ impl Drop for RetentionPause<'_> {
         let mut state = lock(&self.core.retention.state);
         assert!(state.pauses > 0, "each pause is counted until it ends");
         state.pauses -= 1;
+        // The group may need earlier events now. The new round drops any proposal that was begun before.
         state.round += 1;
     }
 }
 
 impl StreamCore {
-    /// Keeps retention from deciding to remove further events, until the result is dropped.
+    /// Keeps retention from deciding to remove further events, until the returned guard is dropped.
     pub(crate) fn pause_retention(&self) -> RetentionPause<'_> {
-        // The count stops the proposals of shared retention.
+        // With shared retention, the leader proposes no removal while this count is above 0.
         lock(&self.retention.state).pauses += 1;
-        // Without shared retention, the journal decides by itself. A reader at the oldest event stops it,
-        // because it removes no segment that is being read.
+        // Without shared retention, the journal decides by itself, if there is a limit by age or size. A
+        // reader at the oldest event stops it, because it removes no segment that is being read.
         let journal_decides = self.retention_period().is_some() && !self.options.shares_retention;
         let reader = if journal_decides { self.follow_oldest() } else { None };
         RetentionPause { core: self, _oldest: reader }
@@ -110,8 +114,9 @@ impl StreamCore {
         }
     }
 
-    /// Keeps retention from removing any event that is committed from now on, for at least this long.
-    /// `first_held` limits the hold to the events within the id window.
+    /// Keeps retention from removing any event that is committed from now on, for at least this long. A
+    /// publisher asks for this so that the stream still knows these events' ids after a restart. An event
+    /// that leaves the id window isn't held any longer.
     pub(super) fn hold_retention(&self, time: Duration) {
         let events_can_expire = self.retention_period().is_some();
         if !events_can_expire {
@@ -125,6 +130,7 @@ impl StreamCore {
         }
         let first = self.signal.committed();
         assert!(holds.back().is_none_or(|last| last.first <= first), "the oldest hold keeps the most");
+        // With the slack, the calls that follow soon find their time covered, and return above.
         holds.push_back(Hold { first, until: until + HOLD_SLACK });
         drop(holds);
         self.update_retention();
@@ -149,17 +155,19 @@ impl StreamCore {
         self.shared_retention().round
     }
 
+    /// Returns a copy of the current state.
     fn shared_retention(&self) -> State {
         *lock(&self.retention.state)
     }
 
     /// Tells the journal which events it must keep, and which it may remove. A standby also hides the events
-    /// that its leader has let expire, and an idle stream sets its alarm again.
+    /// that its leader has let expire.
     pub(crate) fn update_retention(&self) {
         let State { leads, proposed, decided, .. } = self.shared_retention();
+        // The events below `released` have expired on the leader, so this replica may remove them too.
         let released = decided.max(self.released_to_standby());
-        // A standby's copies of the positions can lag, so they must not keep events that the leader has
-        // released. On the leader, no position is overridden.
+        // A standby's copies of the consumers' positions can lag, and must not keep those events. So on a
+        // standby, a position below `released` is overridden. On the leader, every position counts.
         let overridden_below = if leads { 0 } else { released };
         let tail = self.tail();
         tail.keep_from(self.first_to_keep(overridden_below));
@@ -167,13 +175,16 @@ impl StreamCore {
         if self.options.shares_retention && !leads {
             self.hide_on_standby(proposed);
         }
+        // An idle stream has an alarm that wakes it for retention, which may now have more to remove.
         self.update_alarm();
     }
 
-    /// Returns the end of the events that the leader has removed, as told by `release_before`. That is how a
-    /// standby with a full disk learns of them. Returns 0 if this stream isn't a standby.
+    /// Returns the sequence below which the leader has removed all events, as far as the replication code has
+    /// said so by calling `release_before`. That is how a standby with a full disk learns of the removal.
+    /// Returns 0 if this stream isn't a standby.
     fn released_to_standby(&self) -> Sequence {
         let told_at_opening = self.options.released;
+        // `unwritten` exists only if the stream has a write-ahead log, as it has with Raft.
         let told_while_open = self.unwritten.as_ref().map_or(0, Unwritten::released);
         if self.is_standby() { told_at_opening.max(told_while_open) } else { 0 }
     }
@@ -187,11 +198,14 @@ impl StreamCore {
         for_holds.min(for_consumers).min(for_timers)
     }
 
-    /// Hides the events below the leader's proposal from a standby's readers.
+    /// Hides the events below `proposed` from a standby's readers. `proposed` is the first event that the
+    /// leader wants to keep.
     fn hide_on_standby(&self, proposed: Sequence) {
-        // A consumer that can't skip events, such as a service, may still need some below the proposal.
+        // `needed` is the first event that a consumer needs. It is below `proposed` only for a consumer that
+        // can't skip events, such as a service. That consumer's events must stay visible.
         let needed = self.consumers.needed(proposed).unwrap_or(Sequence::MAX);
         let mut state = lock(&self.retention.state);
+        // The caller read the role and `proposed` before this lock was taken, so they may have changed.
         let is_still_current = !state.leads && state.proposed == proposed;
         if is_still_current {
             state.first = proposed.min(needed);
@@ -217,7 +231,8 @@ impl StreamCore {
         if !self.options.shares_retention {
             return;
         }
-        // A missing or unreadable note counts as 0, so more events are kept until the next decision.
+        // A note is stored as the snapshot of a consumer with the note's name. A missing or unreadable note
+        // counts as 0, so more events are kept until the next decision.
         let note = self.consumers.get(RETENTION_NOTE).and_then(|note| note.load_snapshot().ok()?);
         let proposed = note.and_then(|(_, bytes)| bytes.try_into().ok()).map_or(0, Sequence::from_le_bytes);
         let mut state = lock(&self.retention.state);
@@ -227,12 +242,14 @@ impl StreamCore {
         self.update_retention();
     }
 
-    /// Sets whether this replica decides which events all replicas keep.
+    /// Sets whether this replica is the leader, which decides which events all replicas keep. Does nothing
+    /// without shared retention.
     pub(crate) fn lead_retention(&self, leads: bool) {
         if !self.options.shares_retention || self.shared_retention().leads == leads {
             return;
         }
         self.change_retention_role(leads);
+        // On a standby, this proposes nothing.
         self.propose_oldest_event();
         self.update_retention();
     }
@@ -245,9 +262,11 @@ impl StreamCore {
         // have arrived since.
         state.round += 1;
         if leads {
+            // Hide all events below the proposal. As a standby, this replica may have shown some of them.
             state.first = state.proposed;
-            // A new leader replicates all its notes again. Announcing a save gives the count of saves at
-            // which `confirm_retention` decides the open proposal.
+            // A proposal that isn't decided yet must be replicated first, and a new leader replicates all its
+            // notes again. `announce` counts one more save of a note, and returns the total. Once that many
+            // saves are replicated, `confirm_retention` decides the proposal.
             let has_open_proposal = state.proposed > state.decided;
             state.saves_needed = if has_open_proposal { self.notes.announce() } else { 0 };
         }
@@ -264,31 +283,36 @@ impl StreamCore {
         self.propose_retention(self.tail().first_sequence().unwrap_or(0), self.retention_round());
     }
 
-    /// Whether this stream leads, and could let the events below this sequence expire.
+    /// Whether this replica is the leader, and `first` would let more events expire than its last proposal.
     pub(super) fn may_propose(&self, first: Sequence) -> bool {
         let state = self.shared_retention();
         state.leads && first > state.proposed
     }
 
     /// Proposes that all replicas remove the events below `first`, if this replica may do so now. It hides
-    /// these events from readers, and then saves `first` in the retention note.
+    /// these events from readers, and then saves `first` in the retention note. `round` is what
+    /// `retention_round` returned before the caller chose `first`.
     pub(super) fn propose_retention(&self, first: Sequence, round: u64) {
         let _one_at_a_time = lock(&self.retention.proposing);
         if !self.may_propose(first) {
             return;
         }
+        // Some message ids must outlive their events (`Options::keep_ids`), so save those ids first. If a
+        // publisher has locked the ids, this returns an earlier sequence, which needs the check again.
         let first = self.save_ids_below(first);
-        // Ids that aren't saved yet may have moved `first` back.
         if !self.may_propose(first) {
             return;
         }
         let Some(previous_first) = self.hide_on_leader(first, round) else { return };
+        // A note is stored as the snapshot of a consumer with the note's name.
         let note = self.consumers.get_or_add(RETENTION_NOTE);
         let saved = note.and_then(|note| note.save_snapshot(self.signal.committed(), &first.to_le_bytes()));
         let mut state = lock(&self.retention.state);
         match saved {
             Ok(()) => {
                 state.proposed = first;
+                // `announce` wakes the replication code, and returns the number of saves of notes so far.
+                // Once that many are replicated, `confirm_retention` decides the proposal.
                 state.saves_needed = self.notes.announce();
             }
             // Show the events again. Retention's next turn makes another attempt.

@@ -36,6 +36,7 @@ impl Default for Snapshots {
 }
 
 impl Snapshots {
+    /// Adds the events that the task has taken in a batch. Events that it has skipped aren't among them.
     pub(super) fn count(&mut self, taken: usize) {
         self.taken += taken as u64;
     }
@@ -49,7 +50,8 @@ impl Snapshots {
     /// Whether a snapshot is due, now that the consumer is at `next`.
     pub(super) fn is_due(&self, next: Sequence) -> bool {
         let has_taken_enough = self.taken >= self.interval_events;
-        // A task that skips most events needs snapshots too, because an old one holds up retention.
+        // `taken` leaves out the events that the task has skipped. A task that skips most events needs
+        // snapshots too, because retention keeps all events since its last snapshot.
         let events_since_snapshot = next.abs_diff(self.next);
         // Divide, because `interval_events * MAX_SKIPPED_INTERVALS` could overflow.
         let has_moved_far = events_since_snapshot / MAX_SKIPPED_INTERVALS >= self.interval_events;

@@ -1,4 +1,6 @@
 //! The preconditions of requests that only read (RFC 9110, section 13).
+//!
+//! A *tag* is the value of an `ETag`. The *current* tag is the one in the response to the request.
 
 use axum::body::Body;
 use axum::http::header::{CONTENT_TYPE, ETAG, IF_MATCH, IF_NONE_MATCH};
@@ -25,13 +27,15 @@ enum Comparison {
     Weak,
 }
 
-/// Returns all values of a header, separated by commas, or `None` if there are none.
+/// Returns all values of a header, separated by commas, or `None` if there are none. A value that isn't
+/// visible ASCII counts as empty.
 fn joined(headers: &HeaderMap, name: &HeaderName) -> Option<String> {
     let values: Vec<_> = headers.get_all(name).iter().map(|it| it.to_str().unwrap_or_default()).collect();
     if values.is_empty() { None } else { Some(values.join(",")) }
 }
 
-/// Whether a list of tags has `*` or the current tag.
+/// Whether a comma-separated list of tags has `*` or the current tag. If `current` is `None`, only `*`
+/// matches.
 fn has_tag(list: &str, current: Option<&str>, comparison: Comparison) -> bool {
     let is_current = |listed: &str| current.is_some_and(|current| is_same_tag(listed, current, comparison));
     list.split(',').map(str::trim).any(|listed| listed == "*" || is_current(listed))
@@ -81,6 +85,7 @@ impl Conditions {
         // A volatile response can change while its tag stays the same, so only `*` matches it.
         let reliable_tag = if response.extensions().get::<Volatile>().is_some() { None } else { tag };
         if self.if_none_match.as_ref().is_some_and(|list| has_tag(list, reliable_tag, Comparison::Weak)) {
+            // A 304 has no body, and so no content type. It keeps the other headers, such as `ETag`.
             response.headers_mut().remove(CONTENT_TYPE);
             *response.status_mut() = StatusCode::NOT_MODIFIED;
             *response.body_mut() = Body::empty();

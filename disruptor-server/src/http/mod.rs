@@ -216,7 +216,8 @@ pub fn openapi() -> String {
     Api::openapi().to_pretty_json().expect("it has only texts as keys") + "\n"
 }
 
-/// Returns the routes of the API.
+/// Returns the router for the whole server: the routes of the table `routes!`, the OpenAPI description, and
+/// the dashboard's files.
 pub(crate) fn routes(app: Shared) -> Router {
     let description = async || ([(CONTENT_TYPE, "application/json")], DESCRIPTION);
     let router = operations().route("/api/v1/openapi.json", get(description)).merge(page::routes());

@@ -10,6 +10,9 @@
 //! Opening doesn't take the change lock, because the holder of that lock may be waiting for a claim. A thread
 //! that has opened a pipeline also claims the pipelines to which its stages publish, since those stages
 //! already run.
+//!
+//! The *change lock* lets one thread at a time create, change or delete pipelines. A *local* pipeline is one
+//! that isn't replicated.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -76,8 +79,8 @@ impl Occupant {
         if Pipeline::exists(directory) {
             return if is_replica(directory) { Self::Replica } else { Self::Local };
         }
-        // A local pipeline that has lost its definition still counts, so that the attempt to open it reports
-        // the loss.
+        // `check_definition_exists` fails only if the directory once had a definition. Such a pipeline still
+        // counts as local, so that the attempt to open it reports the loss.
         let has_lost_definition = check_definition_exists(directory).is_err();
         if has_lost_definition && !is_replica(directory) { Self::Local } else { Self::Unknown }
     }
@@ -105,6 +108,7 @@ impl Unopened {
         let mut state = lock(&self.state);
         let result = change(&mut state);
         let is_empty = state.waiting.is_empty() && state.claimed.is_empty();
+        // Async tasks wait on `is_empty`, and are woken only if it changes. Threads wait on `changed`.
         self.is_empty.send_if_modified(|published| {
             let was_empty = std::mem::replace(published, is_empty);
             was_empty != is_empty
@@ -113,6 +117,7 @@ impl Unopened {
         result
     }
 
+    /// Whether this pipeline is waiting, or a thread is opening it now.
     fn has(&self, name: &str) -> bool {
         let state = lock(&self.state);
         state.waiting.contains_key(name) || state.claimed.contains(name)
@@ -167,16 +172,19 @@ impl Pipelines {
     }
 
     /// Removes all but the local pipelines from the waiting ones, because the cluster opens replicas itself.
+    /// Each replica is recorded as failed, until the cluster has opened it.
     pub(crate) fn find_replicas(&self) {
         self.unopened.change(|state| {
             state.waiting.retain(|name, _| match Occupant::of(&self.directory.join(name)) {
                 Occupant::Local => true,
                 Occupant::Replica => {
-                    // The cluster learns of the replica from this failure when it starts.
+                    // The cluster hasn't started yet. When it starts, it finds the replica among the
+                    // failures, and replaces this reason with its own.
                     self.fail(name, vec![needs_cluster()]);
                     false
                 }
-                // This is no failure, because the cluster may still create a replica in the directory.
+                // The directory has no definition. That is no failure, because the cluster may still create a
+                // replica in it.
                 Occupant::Unknown => false,
             });
         });
@@ -207,6 +215,7 @@ impl Pipelines {
             return;
         }
         tracing::debug!(pipeline = name, "a pipeline is needed before its turn to be opened");
+        // Both arms block, and the caller may be an async task. Without a claim, another thread was first.
         run_blocking(|| match self.unopened.claim(Some(name)) {
             Some(claim) => self.open_claimed(claim),
             None => self.unopened.wait_while(|claimed| claimed.contains(name)),
@@ -233,6 +242,7 @@ impl Pipelines {
         while let Some(mut claim) = claims.pop() {
             let Some(hosted) = self.open_or_create(&mut claim) else { continue };
             for target in targets(hosted.pipeline.spec()).into_keys() {
+                // `claim` returns `None` if the target isn't waiting, for example because it is open already.
                 claims.extend(self.unopened.claim(Some(&target)));
             }
         }
@@ -245,6 +255,8 @@ impl Pipelines {
             return None;
         }
         if !Pipeline::exists(&self.directory.join(name)) {
+            // The directory has no definition. Report that if it once had one. Then create the pipeline if
+            // the configuration defines it.
             self.notice_lost_definition(name);
             let configured = claim.configured.take()?;
             return self.create_configured(*configured);
@@ -263,6 +275,7 @@ impl Pipelines {
     /// failure needs an operator, who may be in the middle of restoring the files.
     pub(crate) fn retry_after_disk_errors(&self) {
         for (name, problems) in self.failures() {
+            // `may_pass` means that the error may go away by itself.
             if may_pass(&problems) {
                 // While another change is in progress, the remaining pipelines are left to a later call.
                 let Some(_one_at_a_time) = self.try_lock_changes() else { return };
@@ -274,7 +287,7 @@ impl Pipelines {
     /// Tries again to open a failed pipeline, if it is local. The caller holds the change lock.
     fn retry_if_local(&self, name: &str) {
         let directory = self.directory.join(name);
-        // An unreadable definition could be that of a replica.
+        // The cluster opens replicas itself. A pipeline whose definition is unreadable could be one too.
         if read_definition(&directory).is_err() || is_replica(&directory) {
             return;
         }
@@ -308,9 +321,11 @@ impl Pipelines {
     /// Creates a pipeline that is defined in the configuration. If this fails, the server's startup code
     /// retries and reports the error.
     fn create_configured(&self, definition: Definition) -> Option<Arc<Hosted>> {
+        // `adopt` sets `definition.service` to the name of the service that owns the pipeline, if any. `None`
+        // says that there is no stored definition with an owner.
         let definition = self.kinds().services.adopt(definition, None).ok()?;
-        // If this pipeline holds a service's outputs, open the service's log first, because the log
-        // determines the first sequence of the outputs.
+        // A service has two pipelines: its log, which has the service's name, and its outputs. If this one
+        // holds the outputs, open the log first, because the log determines their first sequence.
         if let Some(log) = &definition.service
             && *log != definition.name
         {
@@ -350,6 +365,7 @@ impl Opener {
     /// Starts a thread that opens the waiting pipelines. It then calls `done`, unless it was stopped while
     /// some were still waiting.
     fn spawn(pipelines: Arc<Pipelines>, done: impl FnOnce() + Send + 'static) -> std::io::Result<Self> {
+        // Nothing is sent on this channel. Dropping `stop` tells the threads to stop.
         let (stop, stopped) = mpsc::channel();
         let thread = thread::Builder::new().name("open".to_owned()).spawn(move || {
             Self::open_rest(&pipelines, &Mutex::new(stopped));
@@ -388,6 +404,7 @@ impl Opener {
 
 impl Drop for Opener {
     fn drop(&mut self) {
+        // Without the sender, each thread stops after the pipeline that it is opening.
         drop(self.stop.take());
         if let Some(thread) = self.thread.take() {
             // A thread that panicked has already printed its message.

@@ -1,4 +1,8 @@
 //! Decides which threads a service's ring gets, where they run, and how they wait.
+//!
+//! The *feeder* is the thread that reads the service's log into the ring. With too few cores, it also runs
+//! stages that would otherwise have their own threads. The runtime calls such a thread a *host*, and those
+//! stages its *guests*. A thread of the declaration is named by the index of its first stage's progress word.
 
 use std::sync::mpsc::{Sender, channel};
 use std::thread;
@@ -50,6 +54,7 @@ impl Wait for ConfiguredWait {
         }
     }
 
+    /// Whether the strategy yields its core to other threads before it sleeps or parks. The default does.
     fn gives_way(&self) -> bool {
         matches!(self.0, None | Some(WaitStrategy::PhasedBackoff | WaitStrategy::Yielding))
     }
@@ -81,9 +86,10 @@ where
     W: Wait,
     Producer<(MemoryOf<D::Event, N, COUNT>, S::Gates, W, S::First)>: Send + 'static,
 {
-    // Each worker of a stage has its own thread.
+    // Count the threads that have no `core` option. Each worker of a stage has its own thread.
     let unpinned_threads = layout.unpinned.iter().copied().map(workers_of::<D>).sum();
-    // `host` is the feeder's thread, if that runs any stage.
+    // If the feeder runs any stage, the ring spawns the feeder's thread too, as `host`. That thread waits
+    // until the feeder's loop is sent to it through `host_sender`.
     let Placed { host, host_sender, cores } =
         assign_threads(&wiring.placement, layout, unpinned_threads, D::NAME);
     let pipeline = if cores.is_empty() { pipeline } else { pipeline.cores(cores) };
@@ -104,25 +110,28 @@ struct Placed {
 fn assign_threads(placement: &Placement, layout: Layout, unpinned: usize, name: &str) -> Placed {
     let taken_over = threads_taken_over(placement, layout, unpinned);
     let cores = cores_of_other_threads(placement, layout, unpinned - taken_over.len());
-    // The feeder advances the progress word of `replicate`, if any, and those of the threads it takes over.
+    // The feeder advances the progress words of the threads that it takes over. It also advances that of
+    // `replicate`, if the layout has one. That stage only marks which entries are committed.
     let feeder_words: Vec<_> = layout.replicate.iter().chain(taken_over).copied().collect();
     if feeder_words.is_empty() {
         return Placed { host: None, host_sender: None, cores };
     }
+    // The first listed core is the feeder's.
     let feeder_core = placement.cores.first().copied();
     let (host, sender) = feeder_host(name, feeder_core, feeder_words);
     Placed { host: Some(host), host_sender: Some(sender), cores }
 }
 
-/// Returns the threads whose work the feeder takes over, each named by its progress word. With a core for
-/// each of the `unpinned` threads, it takes none. Otherwise it takes all that it can run, the `fusable` ones.
+/// Returns the threads whose work the feeder takes over, each named by its progress word. `unpinned` is the
+/// number of threads without a `core` option. If each of them can have its own core, the feeder takes over
+/// none. Otherwise it takes over all that it is able to run, which `layout.fusable` lists.
 fn threads_taken_over(placement: &Placement, layout: Layout, unpinned: usize) -> &'static [usize] {
     let machine_cores = thread::available_parallelism().map_or(1, usize::from);
     if placement.has_cores_for(unpinned, machine_cores) { &[] } else { layout.fusable }
 }
 
-/// Returns a listed core for each of this many threads besides the feeder. Returns no cores if too few are
-/// listed, or if the declaration sets `cores` itself.
+/// Returns a core for each of `threads` threads, from the cores that `placement` lists after the feeder's.
+/// Returns no cores if too few are listed, or if the declaration sets `cores` itself.
 fn cores_of_other_threads(placement: &Placement, layout: Layout, threads: usize) -> Vec<usize> {
     let Some((_feeder_core, other_cores)) = placement.cores.split_first() else { return Vec::new() };
     if layout.has_cores || other_cores.len() < threads {
@@ -136,7 +145,8 @@ fn cores_of_other_threads(placement: &Placement, layout: Layout, threads: usize)
 fn feeder_host(name: &str, core: Option<usize>, words: Vec<usize>) -> (Host, Sender<HostWork>) {
     let (sender, receiver) = channel::<HostWork>();
     let work = Box::new(move |guests: &mut Guests<'_>| {
-        // If the run fails to start, no work arrives.
+        // `work` is the feeder's loop, and `guests` are the stages that it runs. If the service fails to
+        // start, the sender is dropped, and the thread ends.
         if let Ok(work) = receiver.recv() {
             work(guests);
         }

@@ -2,6 +2,14 @@
 //!
 //! Each node dials every address that it knows: those in its settings, those of the nodes that dial it, and
 //! those that its peers know. So a new node, or one with a new address, only has to reach one peer.
+//!
+//! A node sends requests on the connections that it has dialled, and answers requests on those that it has
+//! accepted. Each connection begins with a `Greeting` from both sides.
+//!
+//! A *disk* is a node's data directory, which has a random id. Its *stamp* is a counter that keeps rising,
+//! and that peers remember. Its *lineage* is its id with its recent stamps. A disk is *outdated* if it lacks
+//! a stamp that a peer has seen, for example because it was restored from a backup. It may have forgotten its
+//! votes, so it must take a new id.
 
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
@@ -50,6 +58,8 @@ impl Endpoint {
         F: Future<Output = ()> + Send + 'static,
     {
         self.spawn(Arc::clone(self).keep_accepting(respond));
+        // The learned addresses are those of members that aren't in the settings. `keep_learning` saves them
+        // in a file, so that this node finds those members after a restart.
         let learned = lock(&self.learned).peers.clone();
         for address in self.settings.peers.values().chain(learned.values()) {
             self.add_address(address);
@@ -57,7 +67,8 @@ impl Endpoint {
         self.spawn(Arc::clone(self).keep_learning());
     }
 
-    /// Keeps a connection to this address.
+    /// Starts a task that keeps a connection to this address. Does nothing if the address has such a task
+    /// already, or is this node's own.
     fn add_address(self: &Arc<Self>, address: &str) {
         let mut addresses = lock(&self.peers.addresses);
         if address != self.address && !addresses.contains_key(address) {
@@ -66,8 +77,9 @@ impl Endpoint {
         }
     }
 
-    /// Dials the address again whenever its connection ends, until the address is of no more use. `retry`
-    /// cuts the wait between two attempts short.
+    /// Dials the address, and dials it again whenever its connection ends. Gives up after `ADDRESS_LIFETIME`
+    /// without a connection, unless the address is in the settings or belongs to a member of the cluster.
+    /// `retry` cuts the wait between two attempts short.
     async fn keep_dialling(self: Arc<Self>, address: String, retry: Arc<Notify>) {
         let is_configured = self.settings.peers.values().any(|known| *known == address);
         let mut backoff = DIAL_BACKOFF;
@@ -75,6 +87,7 @@ impl Endpoint {
         while is_configured || useful_at.elapsed() < ADDRESS_LIFETIME || self.has_member_at(&address) {
             match self.dial(&address, self.settings.lease).await {
                 Ok((socket, greeting)) => {
+                    // This returns only when the connection has ended.
                     self.keep_peer(&address, socket, &greeting).await;
                     backoff = DIAL_BACKOFF;
                     useful_at = Instant::now();
@@ -86,7 +99,8 @@ impl Endpoint {
         lock(&self.peers.addresses).remove(&address);
     }
 
-    /// Lets this node call a peer that it has dialled, until the connection fails.
+    /// Runs a connection that this node has dialled, until it fails. Meanwhile the peer is listed in
+    /// `peers.connected`, where other tasks find it to send it requests.
     async fn keep_peer(&self, address: &str, socket: Socket, greeting: &Greeting) {
         let link = Arc::<Link>::default();
         tracing::info!(node = self.settings.node, peer = greeting.name, "connected");
@@ -99,14 +113,16 @@ impl Endpoint {
         };
         self.peers.update(address, |it| it.failure = None);
         self.peers.connected.send_modify(|all| _ = all.insert(address.to_owned(), Arc::new(peer)));
+        // Only replies arrive on a dialled connection. `settle` passes each one to the task that awaits it.
         let error = self.run_link(&link, socket, greeting, |number, reply| link.settle(number, reply)).await;
         self.peers.connected.send_modify(|all| _ = all.remove(address));
         *lock(&self.peers.last_loss) = Some(Instant::now());
         tracing::info!(node = self.settings.node, peer = greeting.name, %error, "disconnected");
     }
 
-    /// Returns this node's greeting. It names the addresses that are connected or were heard from lately.
-    /// `is_outdated` tells the peer that its disk is an outdated copy.
+    /// Returns this node's greeting. It names the addresses that are connected or have dialled this node
+    /// lately, so that the peer dials them too. `timeout` is how long the connection may be silent.
+    /// `is_outdated` tells the peer that the peer's disk is an outdated copy.
     fn greeting(&self, timeout: Duration, is_outdated: bool) -> Greeting {
         let connected = self.peers.connected.borrow();
         let mut known = Vec::new();
@@ -135,9 +151,11 @@ impl Endpoint {
         let is_peer_outdated = false;
         let own = self.greeting(silence, is_peer_outdated);
         let (socket, peer) = exchange_greetings(opening, &own).await?;
+        // Refuse a node of another cluster, and this node itself or a clone of it.
         self.check(&peer)?;
         self.check_disks(&own, &peer)?;
-        // The peer has found nothing wrong with this node's disk.
+        // Record that the peer has found nothing wrong with this node's disk. A node that suspects its disk
+        // to be a copy needs this from all voters, to keep its id.
         self.identity.add_voucher(peer.lineage.disk);
         for address in &peer.known {
             self.add_address(address);
@@ -153,9 +171,11 @@ impl Endpoint {
         if is_own_disk_outdated {
             self.identity.renew(own.lineage.disk);
         }
-        // This node's greeting is already sent, so an outdated peer is told only when it dials this node.
+        // `admit` compares the peer's lineage with the last stamp seen from it. This node's greeting is
+        // already sent, so an outdated peer learns the result only when it dials this node.
         let is_peer_outdated = !self.identity.admit(&peer.lineage);
-        // This node's disk may have taken a new id above, or because of another connection.
+        // This node's disk may have taken a new id above, or because of another connection. The greeting that
+        // it has sent then names the wrong id.
         if is_peer_outdated || self.has_new_id_since(own) {
             return Err(io::Error::other("one of the two disks is an outdated copy"));
         }
@@ -176,8 +196,9 @@ impl Endpoint {
         }
         if peer.lineage.disk == self.identity.id() {
             let is_other_server = peer.name != self.settings.node;
-            // A disk is in doubt if its directory's birth time shows that it is a copy. Without that sign,
-            // the other nodes have to tell the clone from its original.
+            // A disk is *in doubt* if its directory's birth time has changed, which shows that it is a copy.
+            // Then this node is the clone, and gives up the shared id. If neither disk is in doubt, the other
+            // nodes have to tell the clone from its original.
             if is_other_server && self.identity.is_in_doubt() {
                 self.identity.renew(peer.lineage.disk);
             }
@@ -195,11 +216,13 @@ impl Endpoint {
         peer: &Greeting,
         mut receive: impl FnMut(u64, Bytes),
     ) -> io::Error {
+        // Each ping carries this disk's current stamp, by which the peer can later recognise an older copy.
         let write_ping = || self.identity.stamp();
         let read_message = |number: u64, body: Bytes| match number {
             PING => self.read_ping(peer, &body),
             _ => receive(number, body),
         };
+        // The peer knows this node by the id in its greeting, so a new id needs a new connection.
         let mut own_id = self.identity.disk.subscribe();
         let max_silence = peer.timeout.max(self.settings.lease);
         tokio::select! {
@@ -216,13 +239,15 @@ impl Endpoint {
         }
     }
 
-    /// Returns the connection for bulk data to a peer, and dials it first if none is open.
+    /// Returns the connection for bulk data to a peer, and dials it first if none is open. It is a second
+    /// connection, beside the peer's `link`.
     pub(crate) async fn bulk(self: &Arc<Self>, peer: &Peer) -> io::Result<Arc<Link>> {
         let mut bulk = peer.bulk.lock().await;
         if let Some(link) = bulk.as_ref().filter(|link| !link.is_closed()) {
             return Ok(Arc::clone(link));
         }
         let (socket, greeting) = self.dial(&peer.address, BULK_TIMEOUT).await?;
+        // Another node may have this address by now, or the peer may have taken a new id.
         let is_same_disk = greeting.lineage.disk == peer.member.disk;
         if !is_same_disk {
             return Err(lost());
@@ -249,16 +274,20 @@ impl Endpoint {
         }
     }
 
+    /// Accepts connections for as long as the node runs. Each gets a task that exchanges greetings, and then
+    /// passes the peer's requests to `respond`.
     async fn keep_accepting<R, F>(self: Arc<Self>, respond: R)
     where
         R: Fn(Incoming) -> F + Clone + Send + Sync + 'static,
         F: Future<Output = ()> + Send + 'static,
     {
+        // A connection holds a permit until its greeting is done. That limits the unauthenticated ones.
         let opening = Arc::new(Semaphore::new(MAX_OPENING));
         loop {
             let permit = Arc::clone(&opening).acquire_owned().await.expect("it is never closed");
             let Ok(socket) = self.world.accept().await else {
-                // The process has run out of files.
+                // The process has run out of file descriptors. Pause, because another attempt would fail at
+                // once.
                 tokio::time::sleep(self.settings.lease).await;
                 continue;
             };
@@ -274,8 +303,9 @@ impl Endpoint {
         }
     }
 
-    /// Exchanges greetings on an accepted connection. Fails if `check` refuses the peer, if the peer's disk
-    /// is an outdated copy, or if this node takes a new id meanwhile.
+    /// Exchanges greetings on an accepted connection, and makes this node dial the peer in turn. Fails if the
+    /// peer belongs to another cluster or has this disk's id, if the peer's disk is an outdated copy, or if
+    /// this node takes a new id meanwhile.
     async fn greet(self: &Arc<Self>, socket: Opening) -> io::Result<(Socket, Greeting)> {
         let mut socket = socket.await?;
         let peer = read_greeting(&mut socket).await?;
@@ -287,6 +317,8 @@ impl Endpoint {
             write_greeting(&mut socket, &own).await?;
             return Err(refusal);
         }
+        // `admit` compares the peer's lineage with the last stamp seen from it. An outdated peer still gets
+        // the greeting, which tells it to take a new id.
         let is_peer_outdated = !self.identity.admit(&peer.lineage);
         let own = self.greeting(max_silence, is_peer_outdated);
         write_greeting(&mut socket, &own).await?;
@@ -299,8 +331,8 @@ impl Endpoint {
         self.add_address(address);
         self.peers.update(address, |it| {
             it.heard = Some(Instant::now());
-            // Dial at once, unless the peer is outdated. Two nodes that refuse each other would otherwise
-            // make each other dial without a pause.
+            // The peer is evidently up, so end the backoff and dial it at once. Don't do so for an outdated
+            // peer: two nodes that refuse each other would make each other dial without a pause.
             if !is_peer_outdated {
                 it.retry.notify_one();
             }

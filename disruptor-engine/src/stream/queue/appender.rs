@@ -39,6 +39,7 @@ impl<'a> Appender<'a> {
             waiting.batches.push(Batch::default());
         }
         let batch = waiting.batches.last_mut().expect("there is an open batch");
+        // `ends` has an offset for each event. An empty batch must be told the sequence of its first event.
         if batch.ends().is_empty() {
             batch.begin(*next);
         }
@@ -46,26 +47,31 @@ impl<'a> Appender<'a> {
         batch
     }
 
-    /// Appends a large buffer as a batch of its own, without copying it.
+    /// Appends a large buffer of encoded events as a batch of its own, without copying it. `offsets` says
+    /// where each event ends. The caller must then publish the events with `finish`.
     pub(crate) fn adopt(&mut self, stored: Vec<u8>, offsets: Offsets) -> &mut Batch {
         let Inner { waiting, next, .. } = &mut *self.inner;
+        // Drop an open batch that has no events, so that no empty batch is left in front of the new one.
         waiting.batches.pop_if(|last| last.ends().is_empty());
         waiting.batches.push(Batch::adopt(*next, stored, offsets));
         waiting.batches.last_mut().expect("it was just added")
     }
 
-    /// Makes the journal's thread set the time of the next events.
+    /// Records that the `events` new events have no time yet. Whoever takes them from the queue sets their
+    /// time. Call this before `finish`, which advances `next` past them.
     #[inline]
     pub(crate) fn leave_unstamped(&mut self, events: usize) {
         let Inner { waiting, next, .. } = &mut *self.inner;
         match waiting.unstamped.last_mut() {
+            // `unstamped` holds ranges of sequences. Extend the last range if the new events follow it.
             Some(last) if last.end == *next => last.end += events as Sequence,
             _ => waiting.unstamped.push(*next..*next + events as Sequence),
         }
     }
 
-    /// Publishes the new events, and returns the sequence of the first. Their sync may wait for up to
-    /// `linger`, so that further events share it. Zero means no linger.
+    /// Publishes the `events` events that the caller has added to the batch, unlocks the queue, and returns
+    /// the sequence of the first. Their sync may wait for up to `linger`, so that further events share it.
+    /// Zero means no linger.
     #[inline]
     pub(crate) fn finish(self, events: usize, linger: Duration) -> Sequence {
         let Self { queue, mut inner, reservation } = self;
@@ -73,6 +79,7 @@ impl<'a> Appender<'a> {
         let first = inner.next;
         inner.next += events as Sequence;
         debug_assert_eq!(inner.waiting.batches.last().map(Batch::end), Some(inner.next));
+        // The linger counts from the oldest waiting event, which may be from an earlier call.
         let since = *inner.waiting.since.get_or_insert_with(Instant::now);
         inner.is_lingering = !linger.is_zero();
         schedule_sync(queue, inner, since, linger);
@@ -84,7 +91,9 @@ impl<'a> Appender<'a> {
 /// first of these events was appended at `since`.
 #[inline]
 fn schedule_sync(queue: &Queue, mut inner: MutexGuard<'_, Inner>, since: Instant, linger: Duration) {
-    // If many events are waiting, start the sync now, despite any linger or cork.
+    // If many events are waiting, start the sync now, even if a publisher wants to delay it. A second batch
+    // means that the first is full, or that a large buffer was added. `wake` tells the journal's thread to
+    // take the events at once.
     let has_several_batches = inner.waiting.batches.len() > 1;
     if queue.is_half_full(&inner) || has_several_batches {
         queue.wake(inner);
@@ -94,13 +103,14 @@ fn schedule_sync(queue: &Queue, mut inner: MutexGuard<'_, Inner>, since: Instant
     if inner.is_lingering {
         if inner.lingers_until.is_none() {
             inner.lingers_until = since.checked_add(linger);
-            // The journal's thread only has to learn the new deadline.
+            // Unlike `wake`, `unpark` starts no sync. The journal's thread only learns the new deadline.
             queue.unpark(inner);
         }
         return;
     }
-    // Inside the function `corked`, the sync may wait until a guard called `Cork` is dropped. `holds_back`
-    // creates that guard if necessary.
+    // A thread that serves many publishers can put their events into one sync, by publishing inside the
+    // function `corked`. The sync then starts when a guard called `Cork` is dropped. `holds_back` returns
+    // whether that applies here, and creates the guard if the queue has none.
     let waits_for_cork = cork::holds_back(&mut inner.has_cork, || queue.this.upgrade());
     if !waits_for_cork {
         queue.wake(inner);

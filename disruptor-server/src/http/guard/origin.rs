@@ -1,4 +1,8 @@
 //! Decides which web pages may call the server, and under which host names.
+//!
+//! *DNS rebinding* is an attack in which a foreign page points its own DNS name at this server, so that the
+//! browser treats the page's requests as same-origin. The page has no token, so only a server without tokens
+//! needs a defence. That server checks the name in `Host`.
 
 use std::borrow::Cow;
 
@@ -9,8 +13,8 @@ use crate::app::App;
 use crate::http::problem::ApiError;
 use crate::settings::Settings;
 
-/// Returns a header as a string. A value that isn't valid text is replaced by a string that can't match any
-/// name.
+/// Returns a header as a string. Bytes that aren't UTF-8 become U+FFFD, so such a header matches no name, but
+/// doesn't count as missing.
 fn text(headers: &HeaderMap, name: impl AsHeaderName) -> Option<Cow<'_, str>> {
     headers.get(name).map(|value| String::from_utf8_lossy(value.as_bytes()))
 }
@@ -20,7 +24,8 @@ fn site(origin: &str) -> Option<&str> {
     origin.split_once("://").map(|(_, site)| site)
 }
 
-/// Whether a request comes from a page that may call the server.
+/// Whether a request comes from a page that may call the server, so that its response needs CORS headers.
+/// Returns false for a request without `Origin`.
 pub(in crate::http) fn has_allowed_origin(app: &App, headers: &HeaderMap) -> bool {
     text(headers, ORIGIN).is_some_and(|origin| is_allowed(&app.settings(), &origin, headers))
 }
@@ -36,13 +41,14 @@ fn is_own_site(settings: &Settings, site: &str, headers: &HeaderMap) -> bool {
     if text(headers, HOST).is_some_and(|host| host == site) {
         return true;
     }
-    // Behind a proxy, `Host` doesn't match the page's site, so rely on what the browser says.
+    // A proxy may have replaced `Host`. So rely on `Sec-Fetch-Site`, in which the browser says whether the
+    // page has the same origin as the URL that it calls. A page can't set that header.
     let is_same_origin = text(headers, "sec-fetch-site").is_some_and(|value| value == "same-origin");
     if !is_same_origin {
         return false;
     }
-    // DNS rebinding can make a foreign page same-origin with the proxy. So a server without tokens believes
-    // the browser only for a local site.
+    // DNS rebinding can make a foreign page same-origin with the proxy. Tokens keep such a page out. Without
+    // tokens, accept only a site that can't be rebound: `localhost` or an IP address.
     !settings.tokens.is_empty() || is_local(site)
 }
 
@@ -82,6 +88,7 @@ fn check_host(settings: &Settings, headers: &HeaderMap) -> Result<(), ApiError> 
 /// Whether a `Host` header is safe from DNS rebinding: it is empty, `localhost`, a name below `.localhost`,
 /// or any IP address. Even a remote address is safe, because DNS rebinding needs a name.
 fn is_local(host: &str) -> bool {
+    // Remove the port. In `[::1]`, the last colon is followed by `1]`, which is no port.
     let name = match host.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
         _ => host,

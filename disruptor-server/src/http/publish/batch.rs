@@ -44,6 +44,8 @@ pub(in crate::http) async fn publish_batch(
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, ApiError> {
+    // Only HTTP's fast path needs to know when the events have their place in the log, so that it can start
+    // the connection's next request. This handler isn't on that path, so the callback does nothing.
     let on_logged = || ();
     publish_to(&app, &pipeline, caller, query, &headers, body, &on_logged).await
 }
