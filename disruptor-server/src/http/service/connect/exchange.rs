@@ -495,7 +495,7 @@ impl<'a> Exchange<'a> {
         self.peer.app.counters.count_answers(failure.status(), 1);
     }
 
-    /// Sends a heartbeat if one is due. `tick` is the time since the last call. A heartbeat is the server's
+    /// Sends a heartbeat if one is due. `tick` is the time since the last tick. A heartbeat is the server's
     /// sign of life, and a client with a session responds with its own. A client in a browser depends on
     /// that, because the browser may throttle its timers, but still delivers messages.
     fn send_heartbeat(&mut self, tick: Duration, context: &mut Context<'_>) -> Result<(), End> {
