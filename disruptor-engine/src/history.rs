@@ -1,4 +1,5 @@
-//! Keeps stored sequences true to the events, when the stream's history may have become shorter.
+//! Rolls back everything that stores a sequence, in case the stream has lost its newest events. The stream's
+//! *history* is its events, and the history's *end* is the sequence after the last one.
 //!
 //! A sequence alone doesn't name an event. After a truncation, a restore, the rollback of a disk or a
 //! failover that loses events, new events get the sequences of the lost ones. A stream often can't tell that
@@ -18,6 +19,9 @@
 //!
 //! Whatever outlives a lost event names the event by more than its sequence: readers, routes and resent dead
 //! letters by its time, and dead letters, backups and the index by a checksum.
+//!
+//! A group's *run* is a period in which it gave out leases. A `Named` is a named consumer. Groups and notes
+//! are stored as named consumers too: a note's value is its consumer's snapshot.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -30,7 +34,8 @@ use crate::registry::{Consumers, GROUP_PREFIX, Named};
 use crate::stream::StreamCore;
 use crate::{Error, Stream, id_notes};
 
-/// Whether a consumer's position or saved state includes events from `end` on.
+/// Whether a consumer's position or saved state includes events from `end` on. A group may save the latest
+/// changes to its state in a separate note, so that note counts too.
 pub(crate) fn is_ahead(consumers: &Consumers, named: &Named, end: Sequence) -> bool {
     named.position() > Some(end)
         || named.has_state_beyond(end)
@@ -40,22 +45,25 @@ pub(crate) fn is_ahead(consumers: &Consumers, named: &Named, end: Sequence) -> b
 /// Rolls a consumer back after the stream has lost its newest events. `events` is the range that remains.
 pub(crate) fn roll_back(consumers: &Consumers, named: &Named, events: Range<Sequence>) -> Result<(), Error> {
     if named.is_group() {
-        // First limit the group's saved state, and the leases that it has given out, to the remaining events.
+        // `cut` rolls back the position and the outcomes, but leaves a group's saved state as it is. So first
+        // limit that state, and the leases that the group has given out, to the remaining events.
         saved::seal(consumers, named, events.end)?;
         named.cut(events)
     } else if named.is_note() && is_ahead(consumers, named, events.end) {
+        // A note keeps its value. `cut` would move the value aside, like any snapshot that is ahead.
         move_note_back(named, events.end)
     } else {
         named.cut(events)
     }
 }
 
-/// Saves a note's value again, with the sequence `end`. Otherwise replication would hold the note back until
-/// the stream had reached the note's old sequence again.
+/// Saves a note's value again, with the sequence `end`. A note is replicated only once the stream has reached
+/// the sequence that is saved with it, so a note beyond the end would be held back.
 fn move_note_back(note: &Named, end: Sequence) -> Result<(), Error> {
     // A damaged note is reported when it is read.
     if let Ok(Some((_, value))) = note.load_snapshot() {
-        // The id of a lost event would make the stream drop that event when it is sent again.
+        // An id note lists events' ids, by which the stream drops duplicates. Remove the ids of the lost
+        // events, or the stream would drop these events when they are sent again.
         let value = if id_notes::is_id_note(&note.name) { id_notes::cut(&value, end) } else { value };
         note.save_snapshot(end, &value)?;
     }
@@ -75,6 +83,7 @@ impl StreamCore {
     /// A standby gets its missing events back from the leader, so its consumers stay ahead until it leads.
     pub(crate) fn open_history(self: &Arc<Self>) -> Result<(), Error> {
         let end = self.synced();
+        // The file of timers covers the events below `saved()`. If some of those are lost, drop their timers.
         if self.timers.saved() > end {
             self.timers.cut(end)?;
         }
@@ -86,10 +95,13 @@ impl StreamCore {
     /// events. If a consumer can't be rolled back, the others still are, and the first error is returned.
     pub(crate) fn adopt_history(self: &Arc<Self>, end: Sequence) -> Result<(), Error> {
         let mut result = Ok(());
+        // Repair the consumers' files that a crash has torn, from their readable copies, which may be one
+        // save behind. Once this replica leads, no other replica can supply the lost save.
         self.consumers.accept_torn_files();
         for named in self.consumers.all() {
             if named.is_read() {
-                // A consumer that is reading has got its events from this stream.
+                // A reader has this consumer open. It has got its events from this open stream, so it can't
+                // be ahead of them.
                 continue;
             }
             let limited = if is_ahead(&self.consumers, &named, end) {
@@ -104,7 +116,8 @@ impl StreamCore {
     }
 
     /// Rolls back a consumer that is ahead of the remaining `events`, and lists it for `Stream::rolled_back`.
-    /// A failure always counts, because a consumer whose files stay ahead could skip events after a restart.
+    /// A failure is returned even for a group, because a consumer whose files stay ahead could skip events
+    /// after a restart.
     fn limit_consumer_ahead(self: &Arc<Self>, named: &Named, events: Range<Sequence>) -> Result<(), Error> {
         let rolled_back = self.unload_and_roll_back(named, events);
         if !named.is_note() {

@@ -1,4 +1,8 @@
 //! What an event's bytes mean: their media type, and whether they are JSON, text or binary data.
+//!
+//! An event's *attributes* are named values that are stored with it, as in CloudEvents. The media type that
+//! its publisher has declared is one of them. Separately, an event may be *marked* as JSON (`is_json`), which
+//! means that its data is known to be JSON.
 
 use disruptor_engine::{Attributes, Event};
 use serde::Deserialize;
@@ -25,7 +29,7 @@ pub(crate) fn essence(media: &str) -> &str {
     media.split(';').next().unwrap_or_default().trim()
 }
 
-/// Whether a media type declares JSON (CloudEvents JSON format, section 3.1.1).
+/// Whether a media type ends in `/json` or `+json` (CloudEvents JSON format, section 3.1.1).
 fn declares_json(media: &str) -> bool {
     let suffix = essence(media).rsplit(['/', '+']).next().unwrap_or_default();
     suffix.eq_ignore_ascii_case("json")
@@ -41,7 +45,8 @@ fn has_foreign_charset(media: &str) -> bool {
     !charset.eq_ignore_ascii_case("utf-8") && !charset.eq_ignore_ascii_case("utf8")
 }
 
-/// Whether an event was published as a CloudEvent in binary mode, or has other attributes of its own.
+/// Whether an event has any attribute besides its content type. A CloudEvent that was published in binary
+/// mode, with `ce-` headers, has such attributes.
 pub(crate) fn has_attributes(event: &Event<'_>) -> bool {
     event.attributes().any(|(name, _)| name != Attributes::CONTENT_TYPE)
 }
@@ -62,12 +67,13 @@ fn is_cloud_event(data: &[u8]) -> bool {
 
 /// Returns the media type of an event's data, or `None` if the type is unknown.
 ///
-/// The type that the publisher declared may no longer fit, because a map, a program or a corrected dead
-/// letter replaces the data but keeps the attributes.
+/// The type that the publisher declared may no longer fit. A stage that maps the event or runs a program
+/// replaces the data but keeps the attributes, and so does the correction of a dead letter.
 pub(crate) fn content_type<'a>(event: &Event<'a>) -> Option<&'a str> {
     let declared = event.attribute(Attributes::CONTENT_TYPE)?;
     if declared == CLOUD_EVENT && !is_cloud_event(event.payload()) {
-        // The data was replaced, so its type is known only if it is JSON.
+        // The data is declared as a CloudEvent but isn't one, so it was replaced. Its new type is known only
+        // if it is JSON.
         return if event.is_json() { Some(JSON) } else { None };
     }
     Some(if event.is_json() { type_of_json(declared) } else { declared })
@@ -78,7 +84,8 @@ fn type_of_json(declared: &str) -> &str {
     if !declares_json(declared) {
         return JSON;
     }
-    // JSON is converted to UTF-8 when it is published, so another charset no longer applies.
+    // JSON is converted to UTF-8 when it is published, so a declared charset other than UTF-8 no longer
+    // applies. `essence` drops it, with any other parameters.
     if has_foreign_charset(declared) { essence(declared) } else { declared }
 }
 
@@ -116,7 +123,8 @@ impl<'a> Data<'a> {
         if is_unreliable(media) {
             return Self::guess(bytes);
         }
-        // Text in another charset can be read as UTF-8 only if it is ASCII. Zero bytes are a sign of UTF-16.
+        // Text in another charset can be read as UTF-8 only if it is ASCII. UTF-16 may also consist of ASCII
+        // bytes, but is recognized by its zero bytes.
         if has_foreign_charset(media) && (!bytes.is_ascii() || bytes.contains(&0)) {
             return Self::Binary(bytes);
         }

@@ -5,6 +5,11 @@
 //!
 //! - All leased events with the same key belong to one lease.
 //! - Among events with the same key, an event is leased only together with all earlier open events.
+//!
+//! The *frontier* is the first event that the group hasn't read. A *pull* is a worker's request for events,
+//! and a lease is the number under which one pull holds its events. The worker answers each event with an
+//! *ack* (handled), a *nack* (try again later) or a *reject* (make it a dead letter). A key is *free* while
+//! none of its events is leased.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::hash::{BuildHasherDefault, Hasher};
@@ -90,8 +95,9 @@ impl Hasher for AlreadyHashed {
 #[derive(Debug, Default)]
 struct Key {
     queue: VecDeque<Sequence>,
-    /// The number of leased events, and their lease.
+    /// The number of leased events.
     leased: usize,
+    /// The lease of those events. It means nothing while `leased` is 0.
     holder: u64,
 }
 
@@ -188,7 +194,8 @@ impl Changes {
     /// Records that an event was opened, changed or finished.
     #[inline(always)]
     fn record(&mut self, sequence: Sequence) {
-        // Later events need no record: they were unread when the tracking began, so all count as changed.
+        // An event from `frontier` on was unread when the tracking began. `changed_states` returns all such
+        // events that are open, so they need no record.
         if sequence < self.frontier {
             self.sequences.insert(sequence);
         }
@@ -248,6 +255,7 @@ impl Dispatcher {
         self.tally
     }
 
+    /// Returns when the next lease or delay ends.
     pub(super) fn next_due(&self) -> Option<Millis> {
         self.deadlines.first()
     }
@@ -288,8 +296,8 @@ impl Dispatcher {
         self.update_indexes(sequence, key, Phase::Waiting, Some(state.phase));
     }
 
-    /// Queues an event under the key with this hash. A retried event goes before the later events of its key,
-    /// and can be delivered once no worker has that key.
+    /// Queues an event under the key with this hash, in the order of the sequences. An event that the retry
+    /// of its dead letter opens again may therefore go before events that are already queued.
     #[inline]
     fn add_to_key(&mut self, sequence: Sequence, hash: u64) {
         let key = self.keys.entry(hash).or_default();
@@ -302,7 +310,7 @@ impl Dispatcher {
         key.enqueue(sequence);
     }
 
-    /// Changes the state of an open event, or finishes the event.
+    /// Changes the state of an open event, or finishes the event if `new` is `None`.
     fn set(&mut self, sequence: Sequence, new: Option<State>) {
         let (key, old_phase) = match new {
             Some(new) => {
@@ -343,6 +351,8 @@ impl Dispatcher {
             return;
         }
         if let Some(until) = old {
+            // `remove` only lowers the number of events with this deadline. Now and then it also cleans its
+            // list of these events, and the closure then tells it each event's present deadline.
             self.deadlines.remove(until, |sequence| deadline_of(&self.open, sequence));
         }
         if let Some(until) = new {
@@ -382,14 +392,16 @@ impl Dispatcher {
         Delivery { attempt: deliveries, key }
     }
 
-    /// Returns the next event of a key, if it is waiting and this lease holds all earlier events of that key.
+    /// Returns the event of a key that this lease may take next: the first one after those that the lease
+    /// holds. Returns `None` unless that event is waiting, and the lease holds all earlier events of the key.
     pub(super) fn follower(&self, hash: u64, lease: u64) -> Option<Sequence> {
         let key = self.keys.get(&hash)?;
         if key.is_free() || key.holder != lease {
             return None;
         }
-        // `key.leased` counts the leased events. They are normally the first in the queue, but a returned or
-        // retried event may be among them, so check the phases on both sides of their expected end.
+        // The leased events are normally the first `key.leased` in the queue. Then `previous` is the last
+        // leased event, and `next` is the one after it. But an event that was returned or retried may stand
+        // among the leased ones, so check the phases of both.
         let previous = key.queue[key.leased - 1];
         let next = *key.queue.get(key.leased)?;
         match self.phases_of(previous, next)? {
@@ -398,12 +410,12 @@ impl Dispatcher {
         }
     }
 
-    /// Returns the phases of two open events.
+    /// Returns the phases of two open events. `earlier` must be below `later`.
     #[inline]
     fn phases_of(&self, earlier: Sequence, later: Sequence) -> Option<(Phase, Phase)> {
         let mut entries = self.open.range(earlier..);
         let (_, earlier_entry) = entries.next()?;
-        // Most keys' events are neighbours, so one search finds both.
+        // Two events of a key are often adjacent in `open`. One search then finds both.
         let later_entry = match entries.next() {
             Some((sequence, entry)) if *sequence == later => entry,
             _ => &self.open[&later],
@@ -419,6 +431,7 @@ impl Dispatcher {
         if lease != own {
             return;
         }
+        // `lease` has counted this as a redelivery. Undo that.
         if state.deliveries > 1 {
             self.counts.redeliveries -= 1;
         }
@@ -436,21 +449,24 @@ impl Dispatcher {
         }
     }
 
-    /// Whether this event has no key and isn't a retry, and the dispatcher knows of no delivery.
+    /// Whether this event is open, has no key, isn't the retry of a dead letter, and has no recorded
+    /// delivery. A pull may deliver such events before the group has saved their lease.
     pub(super) fn is_new_without_key(&self, sequence: Sequence) -> bool {
         self.open.get(&sequence).is_some_and(|Entry { key, state }| {
             key.is_none() && state.deliveries == 0 && state.retry_of.is_none()
         })
     }
 
-    /// Moves the events without keys in this range from one lease to another.
+    /// Moves the events in this range that have no key from the lease `old` to the lease `new`. A pull does
+    /// that to switch to a lease whose number encodes the range, and so proves the delivery after a crash.
     pub(super) fn replace_lease(&mut self, events: Range<Sequence>, old: u64, new: u64) {
         for (&sequence, entry) in self.open.range_mut(events) {
             let Phase::Leased { lease, .. } = &mut entry.state.phase else { continue };
             if entry.key.is_some() || *lease != old {
                 continue;
             }
-            // Only `keys` has a copy of a lease, so an event without a key needn't go through `set`.
+            // Change the lease in place, without `set`. Of the indexes that `set` updates, only `keys` stores
+            // leases, and this event has no key.
             *lease = new;
             if let Some(changes) = &mut self.changes {
                 changes.record(sequence);
@@ -522,7 +538,8 @@ impl Dispatcher {
     }
 
     /// Applies a report about an event whose lease has ended, and returns whether it was accepted. No other
-    /// worker has the event, so a final verdict still counts.
+    /// worker has the event, so an ack or a reject still counts. There is no lease left to extend or to give
+    /// back with a nack.
     fn report_after_lease(&mut self, sequence: Sequence, state: State, report: Report<'_>) -> bool {
         match report {
             Report::Ack => self.acknowledge(sequence),
@@ -577,23 +594,27 @@ impl Dispatcher {
     pub(super) fn postpone_failed(&mut self, now: Millis) {
         for (sequence, _) in std::mem::take(&mut self.failed) {
             let state = self.open[&sequence].state;
-            // The delay grows with the deliveries, because `give_up` doesn't count the failure.
+            // Base the delay on `deliveries`, so that it grows each time. `failures` wouldn't grow, because
+            // `give_up` doesn't add the last failure to it.
             let phase = Phase::Delayed { until: now + backoff(state.deliveries) };
             self.set(sequence, Some(State { phase, ..state }));
         }
     }
 
-    /// Records that an open event is also the retry of this dead letter.
+    /// Records that a dead letter was retried while its event was still open. If the event fails again, it
+    /// then gets a new dead letter.
     pub(super) fn mark_retry(&mut self, sequence: Sequence, letter: u32) {
         self.set(sequence, Some(State { retry_of: Some(letter), ..self.open[&sequence].state }));
     }
 
     /// Ends the leases and delays whose time is up. Returns whether there were any.
     pub(super) fn expire(&mut self, now: Millis) -> bool {
+        // `deadlines` may still list events whose deadline has changed. The closure lets it skip those.
         let due = self.deadlines.due(now, |sequence| deadline_of(&self.open, sequence));
         for &sequence in &due {
             let state = self.open[&sequence].state;
             match state.phase {
+                // A late ack has already counted. The event stayed leased only to hold its key.
                 Phase::Leased { is_acked: true, .. } => self.set(sequence, None),
                 // The event has already waited for the whole lease, so it needs no backoff.
                 Phase::Leased { .. } => {
@@ -605,7 +626,8 @@ impl Dispatcher {
         !due.is_empty()
     }
 
-    /// Finishes all events below `first`, which the stream no longer has.
+    /// Finishes all events below `first`, which the stream no longer has. They count as expired, whether they
+    /// were open or unread.
     pub(super) fn forget_before(&mut self, first: Sequence) {
         self.failed.retain(|(sequence, _)| *sequence >= first);
         while let Some(sequence) = self.open.keys().next().copied().filter(|sequence| *sequence < first) {

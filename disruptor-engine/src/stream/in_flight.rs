@@ -3,6 +3,10 @@
 //! Tracking begins with a stream's first conditional append. Publishers record their keys while they hold the
 //! queue's lock, and a conditional append checks the records under the same lock, so no event can get in
 //! between unnoticed.
+//!
+//! A *check* is one conditional append's test of its condition. It looks up the committed events in the
+//! index, and all later events in these records. An *epoch* is a period of the stream that ends when its
+//! journal fails.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -45,7 +49,8 @@ impl InFlight {
         lock(&self.records)
     }
 
-    /// Records the keys of events that begin at this sequence of this epoch. The queue must be locked.
+    /// Records the keys of newly published events, if tracking has begun. `first` is the sequence of the
+    /// first event. Also drops the records of committed events that no check needs. The queue must be locked.
     #[inline]
     pub(super) fn add(&self, events: Encoded<'_>, epoch: usize, first: Sequence, signal: &Signal) {
         // Relaxed: the queue's lock orders this load and the store in `track`.
@@ -64,9 +69,9 @@ impl InFlight {
         }
     }
 
-    /// Makes publishers record the keys of their events, unless they already do. Returns the first sequence
-    /// whose key is sure to be recorded. `next_sequence` must take the queue's lock, so that every later
-    /// publisher sees that tracking has begun.
+    /// Makes publishers record the keys of their events, unless they already do. Returns the sequence from
+    /// which all keys are recorded. The closure `next_sequence` returns the queue's next sequence. It must
+    /// take the queue's lock, so that every later publisher sees that tracking has begun.
     pub(super) fn track(&self, next_sequence: impl FnOnce() -> Sequence) -> Sequence {
         if let Some(known) = self.records().tracked_from {
             return known;
@@ -95,7 +100,8 @@ impl Records {
         }
     }
 
-    /// Keeps the records from this sequence on, until [`end_check`](Self::end_check).
+    /// Registers a check that has found the stream committed up to `committed`. The records from there on are
+    /// kept until [`end_check`](Self::end_check), even if their events are committed meanwhile.
     pub(super) fn begin_check(&mut self, committed: Sequence) {
         self.forget_below(committed);
         self.checks.push(committed);
@@ -109,7 +115,8 @@ impl Records {
         }
     }
 
-    /// Whether an event with this key may have a sequence of at least `from`.
+    /// Whether an event with this key may have a sequence of at least `from`. The answer can be a false yes,
+    /// because a record has only the key's hash, and the end of the events that were published together.
     ///
     /// An epoch ends when the journal fails. Events from before `epoch` don't count: they are either lost, or
     /// below the first sequence of the current queue.

@@ -20,6 +20,11 @@
 //! Repeated calls differ in their `Idempotency-Key` and their `Content-Length`, so `check` must not depend on
 //! those two values. A forwarded request is admitted only by the server that its client has called. The
 //! frames of a relayed WebSocket are admitted by the leader, because the relay doesn't parse them.
+//!
+//! A request's *credential* is a token or a *ticket*: a short-lived, signed credential that the holder of a
+//! token issues for one pipeline or service. A `Grant` is what a credential may do: its role, and its
+//! *scope*, the pipelines that it may use. A route's `Reach` says how the scope applies to that route. A
+//! `Policy` is the server's settings, which a *reload* of the configuration replaces.
 
 mod credentials;
 mod origin;
@@ -46,13 +51,14 @@ use origin::check_origin;
 pub(super) use credentials::{move_ticket_to_header, ticket_purpose};
 pub(super) use origin::has_allowed_origin;
 
-/// Counts a client's requests, and returns how many of them may proceed now.
+/// Counts a client's requests against its rate limit, and returns how many of them may proceed now.
 #[inline]
 pub(super) fn admit(policy: &Policy, client: &Client, now: Instant, requests: u32) -> u32 {
     client.allow(now, policy.limits.requests, requests)
 }
 
-/// Admits a request, and checks its head. Returns a warning for each part that will have no effect.
+/// Admits a request, and checks its head. Returns a warning for each part of the request that its route
+/// doesn't use, such as an unknown query parameter.
 ///
 /// `client` is `None` if another server forwarded the request and has already admitted it. The token is stored
 /// in `access` even if the request is rejected, so that the log can name the token's holder.
@@ -77,12 +83,15 @@ pub(super) fn check<B>(
     // user why its API requests are rejected.
     if !page::has(path) {
         check_origin(&settings, headers)?;
+        // No route serves OPTIONS, so such a request gets only an error, and needs no credential.
         if needs_check(&settings, credential(headers)) && *method != Method::OPTIONS {
             authorize(app, &settings, method, path, headers, access)?;
         }
     }
     check_preconditions(method, path, headers)?;
-    // Requests that follow, stream or wait can outlast a reload, also while they are forwarded.
+    // A long request, such as a read that follows a pipeline, may outlast a reload of the configuration.
+    // Close its connection if a reload takes away its permission. This applies to a request that this server
+    // forwards, too.
     if let Some(connection) = request.extensions().get::<Connection>()
         && let Some(revocation) = revocation(app, access, method, path)
     {
@@ -99,9 +108,9 @@ fn too_many_requests(policy: &Policy, client: &Client) -> ApiError {
         .retry(Duration::from_secs(1))
 }
 
-/// Rejects several `Host` headers, because a proxy and this server could each go by another one (RFC 9112,
-/// section 3.2). A request without any is accepted, because released versions do that, and simple clients
-/// rely on it.
+/// Rejects several `Host` headers, because a proxy and this server could each use a different one (RFC 9112,
+/// section 3.2). A request without `Host` is accepted, because released versions accept it, and simple
+/// clients rely on that.
 fn check_single_host(headers: &HeaderMap) -> Result<(), ApiError> {
     let hosts = headers.get_all(HOST).iter().count();
     if hosts > 1 {
@@ -110,7 +119,8 @@ fn check_single_host(headers: &HeaderMap) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Rejects a change with a precondition that its route would ignore.
+/// Rejects a request that changes something, if it has an `If-Match` or `If-None-Match` header that its route
+/// would ignore.
 fn check_preconditions(method: &Method, path: &str, headers: &HeaderMap) -> Result<(), ApiError> {
     if method.is_safe() {
         return Ok(());
@@ -148,9 +158,11 @@ impl Pass {
     pub(super) fn new(policy: Arc<Policy>, credential: &str, service: &str) -> Option<Self> {
         let mut access = Access { grant: None };
         if needs_check(&policy, credential) {
+            // A call accepts a user's ticket for its service, but no ticket that names no user.
             let tickets = Tickets { plain: None, of_users: Some(service) };
             access.grant = Some(identify(&policy, credential, tickets).ok()?);
         }
+        // Only the grant of a user's ticket has a `user`, which includes the ticket's expiry.
         let user = access.grant.as_ref().and_then(|grant| grant.user.as_ref());
         Some(Self { ticket_expiry: user.map(|(_, expiry)| *expiry), caller: access.caller(), policy })
     }
@@ -158,6 +170,7 @@ impl Pass {
     /// Whether checking the head again would give the same result.
     #[inline]
     pub(super) fn is_valid(&self, app: &App) -> bool {
+        // A reload replaces the settings' `Arc`, so the same pointer means the same settings.
         Arc::ptr_eq(&self.policy, &app.settings())
             && self.ticket_expiry.is_none_or(|expiry| SystemTime::now() < expiry)
     }
@@ -175,7 +188,9 @@ fn authorize(
 ) -> Result<(), ApiError> {
     let (rule, pipeline) = match RULES.find(method, path) {
         Ok(found) => found,
-        // The guard responds itself, so that a route outside the table can't be reached.
+        // `RULES` has no such route. Reject the request here instead of passing it to the router, so that a
+        // route that is missing from `RULES` can't be reached. An invalid credential is reported first.
+        // `methods` are those that the path accepts.
         Err(methods) => {
             access.grant = Some(identify(policy, credential(headers), Tickets::default())?);
             return Err(if methods.is_empty() { unknown_route() } else { wrong_method() });
@@ -191,8 +206,9 @@ fn authorize(
     require_scope(app, access, rule.reach, pipeline)
 }
 
-/// Returns the grant of a request's token or ticket. The route decides which tickets it accepts: a plain
-/// ticket, which names no user, must be signed for the route's purpose, and a user's for the route's service.
+/// Returns the grant of a request's token or ticket. The route decides which tickets it accepts. A plain
+/// ticket names no user, and must be signed for the route's *purpose*: reading this pipeline, or connecting
+/// to this service. A user's ticket must be signed for the route's service.
 fn identify_for_route(
     policy: &Policy,
     headers: &HeaderMap,
@@ -285,6 +301,7 @@ fn still_has_role(app: &App, grant: &Grant, role: Role, pipeline: &str) -> bool 
     if policy.grants.is_empty() {
         return true;
     }
+    // Find the token by its hash in the current settings. For a ticket, this is the token that has issued it.
     let Some(token) = policy.grant(&grant.sha256) else { return false };
     // A user's ticket is valid only while its token may issue such tickets.
     if grant.user.is_some() && !token.is_issuer() {

@@ -1,5 +1,11 @@
 //! The calls in flight on one client's connection: from their bodies to the log, and from their outcomes to
 //! frames.
+//!
+//! The client numbers its calls, and *acknowledges* a number when it needs no more replies below it. A
+//! *retry* is a call that the client sends again after a reconnect, and that the service may already have. An
+//! *outcome* is a call's reply or error. To *stage* a call is to parse it and keep it until it is *admitted*,
+//! which appends it to the log. A parameter `message` is the outgoing WebSocket message, which holds many
+//! frames. A *private message* is one that a stage has sent to the client's session.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -47,9 +53,12 @@ pub(crate) trait Calls: Send {
     /// Returns how far a call's number may be ahead of the acknowledged one.
     fn credit(&self) -> usize;
     fn session(&self) -> SessionState;
-    /// Returns what has become of the session that the connection had.
+    /// Returns whether the connection's session is still open, is closing or has closed. Returns `None` if
+    /// the connection never had an open session.
     fn fate(&self) -> Option<Fate>;
+    /// Drops the session's private messages below this number, which the client has received.
     fn acknowledge_messages(&self, below: u64);
+    /// Closes the session soon, which ends the connection.
     fn leave(&self);
     /// Returns how many calls may be unanswered. That is the `credit`, or less while replies are large, so
     /// that the waiting replies take limited memory.
@@ -75,6 +84,7 @@ pub(crate) trait Calls: Send {
         message: &mut Vec<u8>,
         max_bytes: usize,
     ) -> (usize, Option<(u64, RequestError)>);
+    /// Whether `write_replies` has anything to write: an outcome or a private message.
     fn has_outcomes(&self) -> bool;
     /// Returns the size of the buffers, and an estimate for the replies that wait in them.
     fn held_bytes(&self) -> usize;
@@ -121,7 +131,7 @@ impl<D: Declaration> TypedCalls<D> {
         }
     }
 
-    /// Turns the body of a request into an input as the log has it.
+    /// Turns the body of a request into the encoded input that the log stores.
     #[inline]
     fn encode<'a>(
         connection: &'a mut Connection<D>,
@@ -132,6 +142,7 @@ impl<D: Declaration> TypedCalls<D> {
         if encoding == Encoding::Binary {
             return formats.binary()?.encode(connection, body);
         }
+        // With this syntax, the body already is the encoded input, so only check that it decodes.
         if formats.syntax == Syntax::Encoded {
             connection.check(body)?;
             return Ok(body);
@@ -142,6 +153,7 @@ impl<D: Declaration> TypedCalls<D> {
     /// Encodes the body of a new call, and appends it to `inputs`.
     #[inline]
     fn append_input(&mut self, body: &[u8]) -> Result<(), RequestError> {
+        // The client's session had ended before it connected. Such a connection answers only retries.
         if self.connection.ending().is_some() {
             return Err(CallError::SessionClosed.into());
         }
@@ -160,13 +172,14 @@ impl<D: Declaration> TypedCalls<D> {
         let (_, outcome) = self.outcomes.front()?;
         match outcome {
             Ok(answer) => Some(answer.sequence),
-            // An error has no sequence and waits for no message, so it gets -1, which precedes every message.
+            // An error has no sequence. With -1, no private message is due before it, so it is written at
+            // once.
             Err(_) => Some(-1),
         }
     }
 
     /// Appends the session's private messages that are due before the next reply, as frames, until `message`
-    /// reaches `max_bytes`. Returns false if none is due. More may be due after a call that returns true.
+    /// reaches `max_bytes`. Returns false if none is due. After true, more may be due, so call this again.
     #[inline]
     fn write_private_messages(&mut self, message: &mut Vec<u8>, max_bytes: usize) -> bool {
         let before = self.next_reply_sequence();
@@ -190,6 +203,7 @@ impl<D: Declaration> TypedCalls<D> {
         message: &mut Vec<u8>,
     ) -> Result<(), RequestError> {
         let sequence = answer.sequence;
+        // `show` appends the reply's value: as postcard for a binary call, and otherwise as JSON.
         let show = |message: &mut Vec<u8>| match (self.encoding, &self.formats.binary) {
             (Encoding::Binary, Some(binary)) => {
                 binary.show(&answer.value, self.scratch.get_or_insert_with(EncodeBuffer::new), message)
@@ -204,6 +218,8 @@ impl<D: Declaration> TypedCalls<D> {
     /// Gives the connection a retry's input, so that it can compare the retry with the logged call.
     #[cold]
     fn expect_input(&mut self, number: u64, body: &[u8]) {
+        // A body that can't be parsed is no error here, because an earlier build may have accepted it. The
+        // unparsed body is then compared with the logged input.
         let input = match Self::encode(&mut self.connection, &self.formats, self.encoding, body) {
             Ok(input) => RepeatedInput::Encoded(input.to_vec()),
             Err(_) => RepeatedInput::Unparsed(body.to_vec()),
@@ -277,14 +293,16 @@ impl<D: Declaration> Calls for TypedCalls<D> {
     }
 
     fn admit(&mut self, acknowledged: u64, arrived: Instant) -> Result<(), CallError> {
+        // Compare the staged retries with the logged calls first. Another thread does that, and this fails
+        // with `Busy` until it has finished.
         self.connection.try_compare()?;
         let mut admitted = 0;
         // Send the calls in runs of consecutive numbers, because `try_send` takes only the first number.
         for run in self.staged.chunk_by(|one, next| one.number + 1 == next.number) {
             let first = run[0].number;
             let inputs = run.iter().map(|call| &self.inputs[call.start..call.end]);
-            // A later frame may already have acknowledged this run's calls. Each of them must still get its
-            // outcome, so acknowledge only calls before the run.
+            // `acknowledged` may come from a later frame, and so lie beyond this run's first call. Each call
+            // of the run must still get its outcome, so acknowledge only the calls before the run.
             let acknowledged_before_run = acknowledged.min(first);
             if let Err(error) = self.connection.try_send(first, acknowledged_before_run, arrived, inputs) {
                 // This run and the later ones stay staged.
@@ -306,6 +324,8 @@ impl<D: Declaration> Calls for TypedCalls<D> {
     }
 
     fn poll_outcomes(&mut self, acknowledged: u64, context: &mut Context<'_>) -> Result<(), CallError> {
+        // Private messages wait for the replies before them. They needn't wait for replies that the client
+        // has acknowledged.
         self.connection.acknowledge(acknowledged);
         let mut keep =
             |number, outcome: Result<_, _>| self.outcomes.push_back((number, outcome.map_err(Box::new)));
@@ -339,6 +359,7 @@ impl<D: Declaration> Calls for TypedCalls<D> {
             replies += 1;
             total_bytes += message.len() - start;
         }
+        // Remember the replies' average size, if there were any. `window` limits the calls in flight by it.
         if let Some(average) = usize::checked_div(total_bytes, replies) {
             self.reply_bytes = average;
         }

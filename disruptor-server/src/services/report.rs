@@ -25,7 +25,10 @@ impl ServiceHost {
         self.outage_in(&self.status())
     }
 
+    /// Like `outage`, for a status that the caller already has.
     fn outage_in(&self, status: &ServiceStatus) -> Option<String> {
+        // A log is unconverted while it is still local, although the configuration says that it is
+        // replicated. The service then refuses calls, but its status doesn't show that.
         let unconverted = "the service accepts no calls until its local log is replicated; see the alerts";
         match outage(status) {
             None if self.replica.is_unconverted() => Some(unconverted.to_owned()),
@@ -38,7 +41,9 @@ impl ServiceHost {
         self.replica.is_clustered() && status.failure.as_ref().is_some_and(Failure::is_log_closed)
     }
 
-    /// Adds the service and its declared stages to the status of the service's log.
+    /// Adds the service and its declared stages to `pipeline`, the status of the service's log. If the
+    /// service answers no requests, this marks the pipeline as unavailable. It also writes a new failure to
+    /// the server's log.
     pub(crate) fn complete(&self, pipeline: &mut PipelineStatus, log: &Stream) {
         let status = self.backend.status();
         let service = self.describe(&status);
@@ -59,6 +64,7 @@ impl ServiceHost {
     pub(crate) fn topology(&self) -> Topology {
         let topology = self.backend.topology();
         let infos = self.backend.stages();
+        // `infos` lacks `journal` and `replicate`, which have no handler. Their kind is their name.
         let stages = self.ordered_stages().into_iter().map(|(name, after)| TopologyStage {
             name: name.to_owned(),
             kind: infos.iter().find(|info| info.name == name).map_or(name, kind).to_owned(),
@@ -80,6 +86,7 @@ impl ServiceHost {
     /// stages.
     fn ordered_stages(&self) -> Vec<(&'static str, Vec<String>)> {
         let stages = self.backend.topology().stages;
+        // A topological sort. `placed` has the indices of the stages that are already in `ordered`.
         let mut placed = Vec::<usize>::new();
         let can_be_next = |placed: &[usize], index: usize| {
             !placed.contains(&index) && stages[index].after.iter().all(|upstream| placed.contains(upstream))
@@ -151,6 +158,8 @@ impl ServiceHost {
     /// Describes a failure, with the commands that resolve it.
     pub(crate) fn describe_failure(&self, failure: &Failure) -> ServiceFailure {
         let name = &self.name;
+        // `text` ends with `; HINT`. The API reports the reason and the help separately, so that ending is
+        // stripped below.
         let text = failure.to_string();
         let hint = failure.hint();
         let skip = |sequence| format!("skip that sequence with `disruptor service skip {name} {sequence}`");
@@ -250,8 +259,8 @@ impl<'a> StageFigures<'a> {
         })
     }
 
-    /// Returns a stage's position in the log. Queries also occupy slots of the ring, so the position of a
-    /// busy stage is approximate.
+    /// Returns a stage's position in the log. It is approximate for a busy stage, because the ring also has
+    /// slots that hold no entry of the log.
     fn position(&self, name: &str) -> u64 {
         // A cursor counts slots of the ring, not sequences of the log. But `slowest_cursor` is known to be at
         // `status.processed` in the log, so add this stage's distance from that cursor.
@@ -277,11 +286,14 @@ impl<'a> StageFigures<'a> {
         self.status.committed.unsigned_abs()
     }
 
+    /// Returns the cursor and the counters that the ring's monitor reports for a stage. This "snapshot" isn't
+    /// a saved state.
     fn snapshot_of(&self, name: &str) -> Option<&StageSnapshot> {
         self.in_ring.iter().find(|it| it.stage == name)
     }
 }
 
+/// Returns how far the replay has got, or `None` if the service isn't recovering.
 fn describe_recovery(status: &Status) -> Option<Recovery> {
     if status.phase != Phase::Recovering {
         return None;

@@ -1,4 +1,7 @@
 //! An event on its way to another pipeline, and the id by which a receiver recognizes a repetition.
+//!
+//! To *route* an event is to publish it to another pipeline, the *target*. The parameter `source` is
+//! `PIPELINE/STAGE`, the stage that sends the event.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -32,7 +35,7 @@ pub(super) struct Replacement {
 }
 
 impl Delivery {
-    /// `source` names the pipeline and the stage from which the event comes.
+    /// Creates the delivery of an event, with `data` in place of the event's own data.
     pub(super) fn new(source: &str, event: &Event<'_>, data: &[u8], is_json: bool) -> Self {
         Self {
             id: routed_id(source, event),
@@ -47,16 +50,19 @@ impl Delivery {
         }
     }
 
+    /// Replaces the data, and keeps the event's other fields.
     pub(super) fn replace_data(&mut self, replacement: Replacement) {
         self.data = replacement.data;
         self.is_json = replacement.is_json;
         // The original event's content type doesn't describe the new data. For JSON, readers correct the type
-        // themselves. For any other data they would trust it, so remove it.
+        // themselves. For any other data they would trust it, so remove it. The type is one of the event's
+        // attributes, which are stored in `correlation`.
         if !self.is_json {
             self.correlation = self.correlation.as_deref().and_then(Attributes::remove_content_type);
         }
     }
 
+    /// Returns the message to publish in the target.
     pub(crate) fn message(&self) -> Message<'_> {
         let mut message = Message::new(&self.data).id(&self.id).time(self.time).causation(&self.causation);
         if let Some(key) = &self.key {
@@ -84,8 +90,9 @@ pub(super) fn delivery_id(source: &str, event: &Event<'_>) -> String {
     let Some(id) = id_from_routing else {
         return format!("{source}/{}/{time:x}", event.sequence);
     };
-    // An event that was routed here keeps its original time, which other events of its batch may share. One
-    // of them could get the same sequence in a recreated pipeline, so add a hash of the event's id.
+    // This event was itself routed to this pipeline, so it has kept its original time, which other events of
+    // its batch may share. If this pipeline is recreated, one of those could arrive with this sequence and
+    // this time. A hash of the event's id tells them apart.
     let digest = u64::from_be_bytes(*Sha256::digest(id).first_chunk().expect("it has 32 bytes"));
     format!("{source}/{}/{time:x}/{digest:x}", event.sequence)
 }

@@ -1,4 +1,11 @@
 //! Calls and queries.
+//!
+//! The *gate* admits calls to the log. It never blocks: it refuses a call with `Busy` instead, and the
+//! request tries again when the service has *changed*, which means made progress or entered another phase.
+//! `Shared::explain` replaces the gate's error `Closed` with the actual reason, such as `NotLeader`.
+//!
+//! "Retry" has two meanings here. The methods `retry` and `retry_async` repeat an attempt that was refused. A
+//! call that *is a retry* has the id of a call in the log, and gets that call's reply.
 
 use std::borrow::Cow;
 use std::cell::RefCell;
@@ -123,7 +130,8 @@ impl<'a, D: Declaration> Request<'a, D> {
     pub fn send(self, input: &D::Input) -> Result<Pending<D::Reply>, CallError> {
         BUFFER.with_borrow_mut(|buffer| {
             let input = encode_input::<D>(buffer, input).map_err(invalid)?;
-            // The fast path, which reads no clock. If the gate refuses the call, `retry` below handles that.
+            // The fast path for a call without an id, which reads no clock. If the gate refuses the call,
+            // `retry` below tries again, and waits or reports the error.
             if self.id.is_none()
                 && let Ok(pending) = self.shared.gate.admit(
                     input,
@@ -134,6 +142,8 @@ impl<'a, D: Declaration> Request<'a, D> {
             {
                 return Ok(pending);
             }
+            // If the log has the call's id with other bytes, `verified` reads the logged call, and fails
+            // unless it has the same input.
             self.retry(|deadline| self.try_send(input, None, deadline))?.verified()
         })
     }
@@ -153,6 +163,7 @@ impl<'a, D: Declaration> Request<'a, D> {
     /// Makes a call whose encoded input is known to be valid.
     async fn call_checked_async(self, input: &[u8]) -> Result<Answer<D::Reply>, CallError> {
         self.check_own_effect()?;
+        // The first `await` waits until the call is admitted, and the second for its reply.
         self.retry_async(|deadline| self.try_send(input, None, deadline)).await?.answer().await
     }
 
@@ -198,6 +209,7 @@ impl<'a, D: Declaration> Request<'a, D> {
     pub async fn call_batch_async(self, inputs: &[D::Input]) -> Result<Answer<Vec<D::Reply>>, CallError> {
         let inputs = self.encode_batch(inputs)?;
         self.check_own_effect()?;
+        // The first `await` waits until the calls are admitted, and the second for their replies.
         self.retry_async(|deadline| self.try_send_batch(&inputs, deadline)).await?.await
     }
 
@@ -259,6 +271,8 @@ impl<'a, D: Declaration> Request<'a, D> {
         Ok(combine(answers))
     }
 
+    /// Encodes the inputs into one buffer. Fails if one of them wouldn't read back the same, or if the
+    /// request has an id.
     fn encode_batch(&self, inputs: &[D::Input]) -> Result<Inputs, CallError> {
         if self.id.is_some() {
             let reason = "an id belongs to one call: use `send` with an id for each call".to_owned();
@@ -281,7 +295,9 @@ impl<'a, D: Declaration> Request<'a, D> {
         })
     }
 
-    /// Tries once to send a call with this encoded input, without blocking.
+    /// Tries once to send a call with this encoded input, without blocking. `body` is the request from which
+    /// a server has parsed the input. The result has a `doubt` if only the id is known to match a logged
+    /// call, so that the two calls must still be compared.
     fn try_send(
         &self,
         input: &[u8],
@@ -305,8 +321,9 @@ impl<'a, D: Declaration> Request<'a, D> {
         }
     }
 
-    /// Handles a request of which this build can't make an input. An earlier build may have accepted the same
-    /// request, so it counts as a retry if the log knows its id. Otherwise it fails with `reason`.
+    /// Handles a request whose body this build can't parse or encode as an input. An earlier build may have
+    /// accepted the same request, so it counts as a retry if the log knows its id. Otherwise it fails with
+    /// `reason`.
     #[cold]
     fn try_send_invalid(&self, reason: &str, body: Body<'_>) -> Result<Sent<D::Reply>, CallError> {
         self.check_id()?;
@@ -335,13 +352,15 @@ impl<'a, D: Declaration> Request<'a, D> {
         let arrived = self.arrival(deadline);
         let caller = self.caller_text();
         if let Some(id) = self.logged_id() {
+            // The hash of the body is logged with the call, so that a retry with the same body is recognized.
             return gate.admit_once(&id, body.map(Body::hash), input, caller, arrived, deadline);
         }
         let pending = gate.admit(input, caller, arrived, Deadline::At(deadline))?;
         Ok((pending, Admission::New))
     }
 
-    /// Makes the collector run, so that it answers a retry, which adds nothing to the log.
+    /// Makes the collector run, so that it answers a retry. A retry adds nothing to the log, so this sends a
+    /// *marker* through the ring: a slot without an entry.
     #[inline]
     fn wake_collector(&self) {
         self.shared.send_marker();
@@ -362,8 +381,9 @@ impl<'a, D: Declaration> Request<'a, D> {
         let logged_at = gate.admit_retry(&id, promise).map_err(|error| self.shared.explain(error))?;
         let Some(sequence) = logged_at else { return Ok(None) };
         self.wake_collector();
-        // So far only the ids match. Before the caller gets the reply, this call (the `Claim`) is compared
-        // with the logged one. The `Doubt` adds what is needed to read that one from the log.
+        // So far only the ids match. Before the caller gets the reply, this call must be compared with the
+        // logged one. The `Claim` describes this call, and the `Doubt` adds what is needed to read the logged
+        // one.
         let log = self.shared.log().ok_or_else(|| self.shared.refusal())?;
         let claim = Claim {
             id: id.into_owned(),
@@ -395,8 +415,9 @@ impl<'a, D: Declaration> Request<'a, D> {
             .map_err(|error| self.shared.explain(error))
     }
 
-    /// Returns when the request was first tried: the time that was passed to `arrived`, or else the deadline
-    /// minus the timeout. Returns `None` if neither is known, and the gate then uses the current time.
+    /// Returns when the request was first tried. The gate makes a call wait for the scheduled calls that were
+    /// due by then. The result is the time that was passed to `arrived`, or else the deadline minus the
+    /// timeout. It is `None` if neither is known, and the gate then uses the current time.
     fn arrival(&self, deadline: Option<Instant>) -> Option<Instant> {
         self.arrived.or_else(|| deadline?.checked_sub(self.timeout))
     }
@@ -424,8 +445,9 @@ impl<'a, D: Declaration> Request<'a, D> {
         backlog >= half_ring
     }
 
-    /// Returns the ports of the current run, through which a query reaches the states. Fails with
-    /// `Recovering` until this replica has processed the entry that `after` names.
+    /// Returns the *ports*, the data that the running stages share with other threads, through which a query
+    /// reaches the states. Fails with `Recovering` until this replica has processed the entry that `after`
+    /// names.
     pub(crate) fn queried_ports(&self) -> Result<Arc<Ports>, CallError> {
         self.shared.queried_ports(self.after)
     }
@@ -440,6 +462,7 @@ impl<'a, D: Declaration> Request<'a, D> {
         deadline: Option<Instant>,
     ) -> Result<Pending<T>, CallError> {
         let ports = self.queried_ports()?;
+        // `peers` are the service's other processes, if it has any.
         if ports.peers.get().is_some_and(|peers| peers.runs(stage)) {
             let name = D::STAGES[stage].name;
             let reason = format!("a closure can't be sent to the process that runs `{name}`: use `ask`");
@@ -447,11 +470,13 @@ impl<'a, D: Declaration> Request<'a, D> {
         }
         let read = read.take().expect("a query is sent once");
         let (promise, pending) = promise(deadline);
+        // The `desk` queues a worker's queries. A busy worker runs them after its batch.
         ports.workers[ports.worker(stage, worker)].desk.push(Box::new(|state, sequence| {
             let state = state.downcast_ref().expect("the declaration names this type");
             let value = catch(|| read(state)).map_err(|reason| CallError::QueryPanicked { reason });
             promise.complete(value.map(|value| Answer::new(sequence, value)));
         }));
+        // Wake the thread that runs the queries of idle workers.
         ports.queries.wake();
         Ok(pending)
     }
@@ -481,6 +506,8 @@ impl<'a, D: Declaration> Request<'a, D> {
             if !must_wait(&result, deadline) {
                 return result;
             }
+            // If this thread runs one of the service's effects, the service may be busy because it waits for
+            // that effect. Fail then, instead of waiting.
             if matches!(result, Err(CallError::Busy)) {
                 self.check_own_effect()?;
             }
@@ -494,10 +521,12 @@ impl<'a, D: Declaration> Request<'a, D> {
         }
     }
 
-    /// Calls `try_once`. A service that refuses because it has yet to start counts as recovering.
+    /// Calls `try_once`. While a server is about to start the service for the first time, this turns `Closed`
+    /// and `NotLeader` into `Recovering`, so that the request waits for the start.
     #[inline]
     fn attempt<T>(&self, try_once: impl FnOnce() -> Result<T, CallError>) -> Result<T, CallError> {
-        // Read the flag first, because the service may start right after the refusal, and that clears it.
+        // Read the flag before the attempt, because the service may start right after refusing it, and the
+        // start clears the flag.
         let is_about_to_start = self.shared.signals.is_expected.get();
         match try_once() {
             Err(CallError::Closed | CallError::NotLeader) if is_about_to_start => Err(CallError::Recovering),
@@ -520,6 +549,7 @@ impl<'a, D: Declaration> Request<'a, D> {
         // An effect that waits for its own service must keep checking for a deadlock.
         let is_own_effect = acting_effect(&self.shared.signals).is_some();
         let effect_interval = if is_own_effect { Some(EFFECT_CHECK_INTERVAL) } else { None };
+        // The gate has an interval while the log has no room.
         self.shared.gate.retry_interval().or(effect_interval)
     }
 

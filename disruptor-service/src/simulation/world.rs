@@ -1,4 +1,13 @@
 //! Runs the steps of one service on its simulated replicas.
+//!
+//! The replicas share one log in memory. The *reference* applies each entry first, and its results are logged
+//! with the entry. The twin, the leader and the standby `follow` the log: they apply it up to a given end,
+//! and fail if their results differ from the reference's. An error of the type `Found` is a fault that the
+//! simulation has found in the service.
+//!
+//! A *scheduled call* is a call that a stage has set a timer for, and that the leader logs when it is due.
+//! Any other timer is *plain*, and is fired by the next entry, or by a *tick*, an entry that only advances
+//! the time. A *follow-up* is a call that an effect makes to its own service.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -76,8 +85,10 @@ impl<'a, D: Declaration> World<'a, D> {
     pub(super) fn new(checks: &'a Checks<D>, second_process: Option<SecondProcess>) -> Result<Self, Found> {
         let mut disk = Disk::default();
         let service = (checks.service)();
+        // The leader starts first, on an empty disk. Its manifest is then stored for the other replicas.
         let leader = checks.start(&disk, None)?;
         leader.machine.lead();
+        // The first `lead` makes the effects run. This one lets the leader decide when sessions close.
         lock(leader.machine.sessions()).lead(START_NANOS, service.config.grace_nanos());
         disk.manifest = Some(leader.machine.manifest.encode());
         Ok(Self {
@@ -101,10 +112,13 @@ impl<'a, D: Declaration> World<'a, D> {
         })
     }
 
+    /// Returns the sequence of the log's next entry.
     fn end(&self) -> Sequence {
         self.disk.log.len() as Sequence
     }
 
+    /// Runs one step of a case. Then logs what a leader writes by itself: the ends of the sessions that are
+    /// due, and the follow-up calls.
     fn step(&mut self, step: &Step, report: &mut Report) -> Result<(), Found> {
         let nanos = |millis: &u64| millis.saturating_mul(1_000_000);
         match step {
@@ -132,9 +146,12 @@ impl<'a, D: Declaration> World<'a, D> {
                 self.version += 1;
                 self.append(Written::Other(Entry::Version(self.version)), self.clock)?;
             }
+            // There is no version left to upgrade to, or the step concerns the network between the services,
+            // which `network.rs` simulates.
             Step::Upgrade | Step::Service(_) | Step::Send(..) | Step::Arrive(_) => {}
             Step::Pause => {
-                // Replay the whole log a real second later, to catch a handler that reads the system's clock.
+                // A new twin replays the whole log a real second later, to catch a handler that reads the
+                // system's clock.
                 std::thread::sleep(PAUSE);
                 self.twin = self.checks.start(&self.disk, None)?;
                 self.twin.follow(&self.disk.log, self.disk.log.len() as Sequence)?;
@@ -151,6 +168,7 @@ impl<'a, D: Declaration> World<'a, D> {
         self.log_follow_ups(report)
     }
 
+    /// Logs a call of the current client, after the scheduled calls that are due.
     fn call(&mut self, input: &[u8], report: &mut Report) -> Result<(), Found> {
         report.calls += 1;
         self.clock = self.clock.saturating_add(CALL_NANOS);
@@ -173,7 +191,8 @@ impl<'a, D: Declaration> World<'a, D> {
         check_stored_reply::<D>(stored)
     }
 
-    /// Lets the time pass, in which timers fire and sessions expire.
+    /// Advances the clock to `until`. On the way, timers fire and sessions expire in the order of their
+    /// times, for at most `MAX_TICKS` rounds. Whatever is still due after that happens late.
     fn wait_until(&mut self, until: u64, report: &mut Report) -> Result<(), Found> {
         for _ in 0..MAX_TICKS {
             let expiry = lock(self.leader.machine.sessions()).next_deadline().unwrap_or(NEVER);
@@ -189,11 +208,13 @@ impl<'a, D: Declaration> World<'a, D> {
         Ok(())
     }
 
+    /// Compares the replicas' states, and takes the leader's snapshot, from which later restarts begin.
     fn snapshot(&mut self, report: &mut Report) -> Result<(), Found> {
         report.snapshots += 1;
         self.append(Written::Other(Entry::Snapshot), self.clock)?;
         self.compare_states()?;
         self.snapshot = Some(self.leader.machine.snapshot()?.encode());
+        // A restart begins after the snapshot, so it can't repeat the effects of the entries so far.
         self.effects_done = self.end();
         Ok(())
     }
@@ -214,6 +235,7 @@ impl<'a, D: Declaration> World<'a, D> {
     fn fail_over(&mut self, behind_nanos: u64, report: &mut Report) -> Result<(), Found> {
         report.failovers += 1;
         report.restarts += 1;
+        // The old leader is dropped, and `joined` takes the standby's place.
         let joined = self.restart()?;
         self.leader = std::mem::replace(&mut self.standby, joined);
         self.clock = self.clock.saturating_sub(behind_nanos);
@@ -221,10 +243,11 @@ impl<'a, D: Declaration> World<'a, D> {
         self.take_over(self.end() - 1)
     }
 
-    /// Logs the scheduled calls that are due, because they must come before a client's next entry. Timers
-    /// that schedule no call can wait, because the client's entry fires them.
+    /// Logs the scheduled calls that are due, because they must come before a client's next entry. Plain
+    /// timers alone need no tick here, because the client's entry fires them.
     fn fire_due_calls(&mut self, report: &mut Report) -> Result<(), Found> {
-        // A round logs only the first timers, and its calls may schedule further ones.
+        // One `fire` logs either a tick for earlier plain timers, or a limited number of calls. These calls
+        // may schedule further ones, so repeat it.
         for _ in 0..MAX_OWN_CALL_ROUNDS {
             let first_call_time = self.leader.machine.due().call;
             if first_call_time <= self.clock {
@@ -241,6 +264,7 @@ impl<'a, D: Declaration> World<'a, D> {
             Some(current) if has_sessions => current.clone(),
             _ => return Ok(Origin::Client),
         };
+        // Close the sessions that are due first, so that the client can't resume one that has expired.
         self.close_sessions(report)?;
         if let Some(new_id) = self.try_connect(client, &caller)? {
             self.open_session(new_id, &caller, report)?;
@@ -263,6 +287,8 @@ impl<'a, D: Declaration> World<'a, D> {
         self.append(Written::Session(SessionEntry::Open { client: id }, Some(caller.clone())), self.clock)
     }
 
+    /// Logs the end of each session that is due to close, for example because its client has left or its
+    /// grace period is over.
     fn close_sessions(&mut self, report: &mut Report) -> Result<(), Found> {
         let due = lock(self.leader.machine.sessions()).due(self.clock, usize::MAX);
         for (entry, caller) in due {
@@ -313,10 +339,12 @@ impl<'a, D: Declaration> World<'a, D> {
         Ok(())
     }
 
-    /// Logs one follow-up call, unless the log has it already.
+    /// Logs one follow-up call, unless the log has it already. Its `cause` is the entry for which the effect
+    /// made the call, and the call's index among those for that entry.
     fn log_follow_up(&mut self, origin: Origin, input: Vec<u8>, report: &mut Report) -> Result<(), Found> {
         let Origin::Effect(effect, cause) = origin else { unreachable!("an effect has made the call") };
-        // An effect that runs again after a crash or a failover repeats its calls.
+        // An effect that runs again after a crash or a failover repeats its calls. An effect's causes ascend,
+        // so a call is a repeat unless its cause is beyond the last logged one.
         let is_duplicate = self.followed_up.get(&effect).is_some_and(|last| cause <= *last);
         if is_duplicate {
             return Ok(());
@@ -326,7 +354,8 @@ impl<'a, D: Declaration> World<'a, D> {
         self.append(Written::Call(origin, None, input), self.clock)
     }
 
-    /// Starts a replica from the last snapshot.
+    /// Starts a replica from the last snapshot, and checks the invariants on its state. The replica hasn't
+    /// applied the entries after the snapshot yet.
     fn restart(&self) -> Result<Replica<D>, Found> {
         let mut replica = self.checks.start(&self.disk, self.snapshot.as_deref())?;
         let view = View { machine: &mut replica.machine, call: None, results: &Results::default() };
@@ -355,7 +384,8 @@ impl<'a, D: Declaration> World<'a, D> {
         lock(self.leader.machine.sessions()).lead(self.clock, self.grace_nanos.unwrap_or(0));
     }
 
-    /// Logs an entry. The reference applies it first, and must keep the invariants.
+    /// Logs an entry. The reference applies it first, and must keep the user's invariants. Then the twin and
+    /// the leader apply it.
     fn append(&mut self, written: Written, time: u64) -> Result<(), Found> {
         let results = self.apply_to_reference(&written, time)?;
         // For a call that was answered, the invariants also see the decoded input and reply.
@@ -367,6 +397,8 @@ impl<'a, D: Declaration> World<'a, D> {
         };
         let view = View { machine: &mut self.reference, call, results: &results };
         self.checks.check_invariants(view, "after")?;
+        // Record the session that the entry opens or closes, and the messages that it sends. The clients'
+        // reads are later checked against this record.
         self.clients.observe(self.reference.identity().event, &results)?;
         self.store_and_replicate(Logged { time, written, results })
     }
@@ -389,6 +421,8 @@ impl<'a, D: Declaration> World<'a, D> {
 
     /// Compares the states of the twin and the leader with the state of the reference.
     fn compare_states(&mut self) -> Result<(), Found> {
+        // `observe` returns pairs of a description and a value: the saved states, the timers, and the results
+        // of the user's queries.
         let expected = self.checks.observe(&mut self.reference)?;
         let sequence = self.end() - 1;
         for replica in [&mut self.twin, &mut self.leader] {
@@ -412,6 +446,7 @@ fn decode_reply<D: Declaration>(bytes: &[u8]) -> Result<D::Reply, Found> {
     decode("A reply", bytes, || D::decode_reply(bytes))
 }
 
+/// Runs `decode`, and reports its error or panic as a fault. `what` and `bytes` are only for the message.
 fn decode<T>(what: &str, bytes: &[u8], decode: impl FnOnce() -> Result<T, BoxError>) -> Result<T, Found> {
     let decoded = catch(|| decode().map_err(|error| error.to_string())).flatten();
     decoded.map_err(|reason| {
@@ -444,9 +479,12 @@ pub(super) trait Simulated {
     fn finish(&mut self, report: &mut Report) -> Result<(), Found>;
     /// Returns the leader's channels.
     fn channels(&self) -> &ChannelPorts;
-    /// Logs what a batch adds to the inbox, and returns the inbox afterwards.
+    /// Logs the messages of a batch from another service, and returns the sender's *inbox*: the position
+    /// after the last message that this service has accepted from that sender.
     fn receive(&mut self, sender: &Caller, batch: &Batch<'_>, report: &mut Report)
     -> Result<Position, Found>;
+    /// Logs that the service `target` has got the first `count` messages of its channel, which removes them
+    /// from the outbox.
     fn log_delivery(&mut self, target: &str, count: u64) -> Result<(), Found>;
     /// Returns the messages that the stages of the reference have sent to a target.
     fn sent(&self, target: &str) -> Vec<&[u8]>;
@@ -477,6 +515,9 @@ impl<D: Declaration> Simulated for World<'_, D> {
         report: &mut Report,
     ) -> Result<Position, Found> {
         let max_bytes = self.max_input_bytes.saturating_sub(MESSAGE_ENVELOPE_BYTES);
+        // There are no entries if the batch doesn't begin at the inbox, as when it arrives a second time.
+        // They end before a message that is too large or can't be decoded, and it is an error if that is the
+        // first.
         let entries = batch.entries::<D>(sender.as_str(), self.channels().inbox(sender.as_str()), max_bytes);
         let refused =
             |reason| Found(Fault::Encoding, format!("A channel from `{}` is stuck: {reason}", sender.name()));
@@ -503,6 +544,7 @@ impl<D: Declaration> Simulated for World<'_, D> {
 
     fn handled(&self, sender: &Caller) -> Vec<&[u8]> {
         let mut messages = Vec::new();
+        // A logged message that isn't its channel's next one doesn't reach the stages, and so has no reply.
         for Logged { written, results, .. } in &self.disk.log {
             if let Written::Call(Origin::Message(_), Some(caller), input) = written
                 && caller == sender

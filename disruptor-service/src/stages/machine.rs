@@ -1,5 +1,10 @@
 //! Runs a service's stages on the calling thread, without a ring, a disk or a clock. The simulator and the
 //! replay tool use the same stage wrappers and snapshots as a running service.
+//!
+//! A machine has a single slot. The *sequencer* fills it with an entry of the log, and `run_slot` passes it
+//! through all stages. A *marker* is a slot without an entry, whose flags ask the stages for something. The
+//! stages leave what they produce in the *ports*, which have a `Port` for each stateful worker. A *message*
+//! is an output that goes to a session or to another service.
 
 use std::any::Any;
 use std::sync::mpsc::{Receiver, channel};
@@ -64,7 +69,7 @@ impl Results {
         self.outputs().filter(|(it, _)| it.is_event()).map(|(it, _)| it.payload.to_vec()).collect()
     }
 
-    /// Shows the outputs and the messages.
+    /// Shows the payloads of the outputs and the messages as a list, with the recipient of each message.
     pub(crate) fn show_outputs(&self) -> String {
         let recipient = |output: &Output<'_>| match output.recipient {
             Recipient::Session(session) => format!(" to session {session}"),
@@ -92,6 +97,8 @@ struct Loaded {
     sessions: Sessions,
     channels: SavedChannels,
     cursor: Cursor,
+    /// The caller and the session that the next call inherits, if the snapshot was taken between calls that a
+    /// client sent together.
     continued: Identity,
     states: Vec<Saved>,
 }
@@ -165,10 +172,11 @@ impl<D: Declaration> Machine<D> {
     ) -> Result<Self, Failure> {
         let left_out = effect_stages::<D>().collect();
         let mut machine = Self::wire(recipe, config, snapshot, basis, left_out)?;
-        // The live run has already checked the outputs of these entries.
+        // The live run has already checked the outputs of the entries below `end`, so skip those checks.
         machine.sequencer.handled_below = end;
-        // It has also checked that no input has fields of a later build.
+        // It has also checked that no input has fields that only a later build knows.
         machine.sequencer.has_later_input = false;
+        // This makes `freeze` move the states out.
         machine.ports.gives_up_states.set(true);
         Ok(machine)
     }
@@ -180,6 +188,7 @@ impl<D: Declaration> Machine<D> {
         if stages.is_empty() {
             return None;
         }
+        // Under this manifest, no stateful stage has started yet, so no call reaches such a stage's handler.
         let manifest = Manifest::unstarted(D::STAGES);
         let decisions = Decisions::default();
         let basis = Basis { first: 0, manifest, resharded: Vec::new(), decisions, limits: Limits::NONE };
@@ -204,7 +213,9 @@ impl<D: Declaration> Machine<D> {
             None => Loaded::empty(),
         };
 
+        // A machine has no disk, so its effects store no positions.
         let effects = EffectPort::unstored::<D>();
+        // The workers send their states through this channel when `freeze` asks for them.
         let (sender, parts) = channel();
         let ports = Arc::new(Ports::new::<D>(effects, loaded.sessions, Arc::default(), sender));
         ports.channels.restore(loaded.channels, D::TARGETS);
@@ -212,10 +223,15 @@ impl<D: Declaration> Machine<D> {
         let skipped = basis.decisions.skipped_inputs();
         let manifest = basis.manifest.clone();
         let mut sequencer = Sequencer::new(loaded.cursor, loaded.continued, config.version, skipped, &ports);
+        // After a rollback to an older build, the log may hold inputs with fields that this build would drop.
+        // This flag makes the sequencer look for those.
         sequencer.has_later_input = manifest.schemas.has_later_input(&config.contract);
+        // Entries before this sequence keep the older rules for timers and outputs, under which they were
+        // answered.
         sequencer.strict_from = manifest.strict_from;
 
         let mut wiring = Wiring::new(Arc::clone(&ports), basis, loaded.states, config);
+        // Leave these stages out by treating them as stages that another process runs.
         wiring.elsewhere = left_out;
         let inline = recipe.inline(&mut wiring)?;
         let slot = Slot::new(D::event());
@@ -226,7 +242,8 @@ impl<D: Declaration> Machine<D> {
     /// Returns the stage's name and the worker's index for each stateful worker that gets this input. The
     /// result is empty if the input can't be decoded, or if a stage fails.
     pub(crate) fn route(&mut self, input: &[u8]) -> Vec<(&'static str, u32)> {
-        // In a router, a stateful worker that gets the call only sets its flag `has_ignored_call`.
+        // This machine must come from `router`. Its stateful workers don't handle a call. A worker that gets
+        // one only sets its flag `has_ignored_call`.
         if self.run_call(input).is_err() {
             // Clear the flags for the next call.
             for port in &self.ports.workers {
@@ -290,15 +307,18 @@ impl<D: Declaration> Machine<D> {
         self.ports.due()
     }
 
-    /// Returns the entries for the scheduled calls that are due.
+    /// Returns the log entries for at most `max_calls` of the scheduled calls that are due by `now`. A
+    /// scheduled call is a call that a stage has set a timer for.
     pub(crate) fn due_calls(&mut self, now: u64, max_calls: usize) -> Result<Vec<OwnCall>, Failure> {
-        // This marker asks each worker for its calls that are due by `timer`. They arrive in the ports.
+        // This marker asks each worker for its calls that are due by the time in `timer`. The workers leave
+        // their answers in the ports.
         self.slot.header = Header { timer: now, flags: Header::ASKS_FOR_CALLS, ..self.sequencer.marker() };
         self.run_slot()?;
         Ok(self.ports.take_due_calls(now, self.next(), max_calls).unwrap_or_default())
     }
 
-    /// Takes the effects' follow-up calls.
+    /// Takes the follow-up calls, which the effects have made to their own service. Returns the origin and
+    /// the encoded input of each.
     pub(crate) fn take_follow_ups(&self) -> Vec<(Origin, Vec<u8>)> {
         let mut calls = Vec::new();
         for (port, effect) in self.ports.effects.iter().zip(self.manifest.effects()) {
@@ -310,7 +330,7 @@ impl<D: Declaration> Machine<D> {
         calls
     }
 
-    /// Returns why the reply of the last call wouldn't read back, if it wouldn't.
+    /// Fails with the reason if the last call's reply can't be encoded, or would decode to another value.
     pub(crate) fn check_reply(&mut self) -> Result<(), String> {
         if let Some(reply) = D::written_reply(&mut self.slot.event)
             && self.slot.header.is_call()
@@ -323,7 +343,10 @@ impl<D: Declaration> Machine<D> {
 
     /// Runs an entry through all stages. After an error, the machine is unusable.
     pub(crate) fn apply(&mut self, stamp: Stamp, entry: Entry<'_>) -> Result<Results, Failure> {
+        // `confirm` replaces a scheduled call with a tick, which only advances the time, if the calls that
+        // were logged together with it have cancelled it or set an earlier timer.
         self.sequencer.fill(&mut self.slot, stamp, self.ports.confirm(entry))?;
+        // Each entry is a batch of its own, so an effect that works in batches completes its work at once.
         self.slot.header.flags |= Header::ENDS_BATCH;
         self.run_slot()?;
         let mut results = Results::default();
@@ -365,7 +388,8 @@ impl<D: Declaration> Machine<D> {
         produced
     }
 
-    /// Applies what the entry itself changes in the sessions or the channels, if anything.
+    /// Applies an entry that itself changes the sessions, such as the opening of one, or that confirms a
+    /// channel's delivery. The sequencer has queued the change, and has set a flag in the header.
     fn update_sessions_and_channels(&self, sessions: &mut Sessions) {
         let header = &self.slot.header;
         if header.has(Header::CHANGES_SESSIONS) {
@@ -382,6 +406,7 @@ impl<D: Declaration> Machine<D> {
         match output.recipient {
             Recipient::Session(session) => sessions.push(session, header.stamp(), output.payload),
             Recipient::Service(target) => {
+                // The limit only decides whether `send` reports the outbox as full, which a machine ignores.
                 let max_backlog = usize::MAX;
                 self.ports.channels.send(target, header.time, output.payload, max_backlog);
             }
@@ -389,8 +414,9 @@ impl<D: Declaration> Machine<D> {
         }
     }
 
-    /// Runs the slot through all stages. An error is the failure that a wrapper has recorded, if there is
-    /// one, because that names the stage and the sequence.
+    /// Runs the slot through all stages. If one fails, this prefers the failure that the stage's wrapper has
+    /// recorded in the ports to the returned error, because the recorded one names the stage and the
+    /// sequence.
     fn run_slot(&mut self) -> Result<(), Failure> {
         (self.inline.handle)(&mut self.slot).map_err(|error| {
             let effect_error = || self.ports.effects.iter().find_map(|effect| lock(&effect.error).take());
@@ -399,8 +425,10 @@ impl<D: Declaration> Machine<D> {
         })
     }
 
-    /// Copies the states, in the order of the workers.
+    /// Returns a copy of each worker's state, in the order of the workers. A machine from `repeating` gives
+    /// up its states instead of copying them.
     pub(crate) fn freeze(&mut self) -> Result<Vec<FrozenState>, Failure> {
+        // This marker makes each stateful worker send its state to `parts`.
         self.slot.header = Header { flags: Header::SNAPSHOT, ..self.sequencer.marker() };
         self.run_slot()?;
         let mut states = Vec::new();
@@ -419,6 +447,7 @@ impl<D: Declaration> Machine<D> {
         for FrozenState { worker, frozen, .. } in self.freeze()? {
             let name = D::STAGES[self.ports.workers[worker].stage].name;
             let stage = self.manifest.stage(name).id.clone();
+            // `frozen` is a closure that serializes the copied state.
             let bytes = frozen().map_err(|reason| Failure::new(FailureKind::Snapshot, reason))?;
             states.push(Saved { stage, bytes });
         }
@@ -454,14 +483,15 @@ impl<D: Declaration> Machine<D> {
         }
     }
 
-    /// Returns the name of the stage with this id.
+    /// Returns the name of the stage that has this id in the manifest, or the id itself if there is none.
     pub(crate) fn name_of<'a>(&'a self, id: &'a str) -> &'a str {
         self.manifest.stages.iter().find(|stage| stage.id == id).map_or(id, |stage| &stage.name)
     }
 }
 
-/// Runs a query on a worker's state, on this thread. A machine's workers leave their states to the queries
-/// after each entry, so the query doesn't have to wait.
+/// Runs a query on a worker's state, on this thread. The `desk` queues a worker's queries, and holds its
+/// state between two batches. In a machine, each entry ends a batch, so the state is there, and `serve` runs
+/// the query at once.
 fn run_query(port: &Port, query: Query) {
     port.desk.push(query);
     port.desk.serve();

@@ -3,6 +3,9 @@
 //! NDJSON is published while it arrives, by `stream`, unless the request has a condition or another need for
 //! the whole body. Otherwise the body is read whole, split into events by `decode`, and published by `store`.
 //! Both ways set the request's fields on the events with `envelope`, and acknowledge only committed events.
+//!
+//! An `Envelope` has what a request says besides its events: the fields to set on them, its idempotency key,
+//! and its *condition*, which names the last event that the client expects the pipeline or a key to have.
 
 mod batch;
 mod cloud_events;
@@ -90,7 +93,7 @@ pub(super) async fn publish(
 
 /// Publishes the events in a request's body, and returns the response. `on_logged` tells the fast path that
 /// the events are queued, so that the connection's next request may start before they are committed. It isn't
-/// always called: streamed NDJSON and a single producer, for example, omit it.
+/// always called, for example not for streamed NDJSON, or for a pipeline with a single producer.
 pub(super) async fn publish_to(
     app: &Shared,
     pipeline: &str,
@@ -102,6 +105,7 @@ pub(super) async fn publish_to(
 ) -> Result<Response, ApiError> {
     let mut hosted = find_writable(app, pipeline)?;
     let media = Media::of(headers);
+    // The options for parsing CSV, if the query has `format=csv`.
     let csv = query.table().map_err(ApiError::invalid_parameter)?;
     let mut envelope = Envelope::new(query, headers)?.with_cloud_events(headers)?;
     if csv.is_some() && envelope.is_binary_cloud_event() {
@@ -120,18 +124,21 @@ pub(super) async fn publish_to(
     let field_bytes = queued_field_bytes(&hosted, &envelope, &events);
     memory.reserve(memory.bytes() + field_bytes).await?;
     if is_dry_run {
+        // `check` fails if the idempotency key was already used for other events. It publishes nothing.
         let earlier_events = 0;
         envelope.check(&hosted, &events, earlier_events)?;
         return Ok(StatusCode::NO_CONTENT.into_response());
     }
 
     if envelope.expects_later_event(&hosted) {
-        // The request's condition names an event that this server lacks. Before the client is told that the
-        // pipeline was replaced, confirm that this server still leads, because a new leader may have the
-        // event. Box this future, so that the futures of all other requests stay small.
+        // The request's condition names an event that this server lacks. That would tell the client that the
+        // pipeline was replaced. But a newer leader may have the event, so first make sure that this server
+        // has the newest events. Box this future, so that the futures of all other requests stay small.
         Box::pin(confirm_end(app, pipeline)).await?;
+        // The pipeline may have been reopened meanwhile.
         hosted = find_writable(app, pipeline)?;
     }
+    // Wait until no other request is publishing with this idempotency key, and reserve the key for this one.
     let claim = envelope.claim(&hosted).await;
     let published = store(&hosted, &envelope, &events, claim, on_logged).await?;
     Ok(response_for(&hosted, &envelope, &published))
@@ -153,6 +160,8 @@ async fn publish_while_reading(
     headers: &HeaderMap,
     body: Body,
 ) -> Result<Response, ApiError> {
+    // A compressed body has its checksum at the end, when its lines would already be published. So a small
+    // compressed body is verified first.
     let body = verify_compression(app, pipeline, caller, headers, body).await?;
     let encoded = Encoded::of(headers)?;
     stream::publish_lines(app, hosted, caller, envelope, body, encoded, wants_lines(headers)).await
@@ -184,16 +193,16 @@ async fn split_body(
     Ok(events)
 }
 
-/// Returns the memory for the copies of the request's fields. They are copied only for the events that are in
-/// the queue at the same time.
+/// Returns the memory that the request's fields, such as `key` and `kind`, need in the stream's queue. Each
+/// queued event has its own copy of them, and the queue holds at most `ring_size` events at a time.
 #[inline]
 fn queued_field_bytes(hosted: &Hosted, envelope: &Envelope, events: &Events) -> usize {
     let queued_events = events.len().min(hosted.pipeline.stream().ring_size());
     envelope.field_bytes(queued_events)
 }
 
-/// Acknowledges the published events. If the request's condition names an event as `SEQUENCE@TIME`, the
-/// response's tag has that form too.
+/// Returns the response that acknowledges the published events. If the request's condition names an event as
+/// `SEQUENCE@TIME` (`is_strict`), the response's `ETag` names the last published event in that form too.
 #[inline]
 fn response_for(hosted: &Hosted, envelope: &Envelope, published: &Published) -> Response {
     let mut response = acknowledge(published);
@@ -204,7 +213,9 @@ fn response_for(hosted: &Hosted, envelope: &Envelope, published: &Published) -> 
     response
 }
 
-/// Returns how a body that isn't CSV is split into events.
+/// Returns how a body that isn't CSV is split into events. A blank NDJSON body goes to the JSON decoder,
+/// which rejects it for having no event. With `takes_text`, a body that doesn't look like JSON becomes one
+/// event of text.
 fn layout_of(media: Media, body: &[u8]) -> Layout {
     match media {
         Media::Bytes => Layout::Bytes,

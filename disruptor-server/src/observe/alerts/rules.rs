@@ -1,4 +1,8 @@
 //! The alerts about the server, its cluster, and whole pipelines.
+//!
+//! Each function is a *rule*: it turns something that was observed into a `Finding`, from which an alert is
+//! made. `Finding::of` sets the pipeline that the finding is about. `with_key` makes several findings of one
+//! kind separate alerts, each with its own start time.
 
 use std::path::Path;
 use std::time::SystemTime;
@@ -33,7 +37,7 @@ pub(super) fn disk(space: Space) -> Option<Finding> {
     Some(Finding::new(level, AlertKind::Disk, text, help))
 }
 
-/// A limit of the OS counts as nearly reached at 90 %.
+/// Reports a limit of the OS that is 90 % used as a warning, and one that is reached as critical.
 pub(super) fn system_limit(&LimitUse { limit, used, max, .. }: &LimitUse) -> Option<Finding> {
     if used < max - max / 10 {
         return None;
@@ -44,8 +48,9 @@ pub(super) fn system_limit(&LimitUse { limit, used, max, .. }: &LimitUse) -> Opt
     Some(Finding::new(level, AlertKind::SystemLimit, text, help).with_key(limit.name()))
 }
 
-/// Reports why the pipeline `name` takes no events. If `name` is `CLUSTER`, the alert names no pipeline.
-/// Returns `None` for the outage of a service.
+/// Reports why the pipeline `name` takes no events. The name `CLUSTER` stands for all replicated pipelines
+/// while the server can't retrieve their names, so that alert names no pipeline. Returns `None` for the
+/// outage of a service.
 pub(super) fn outage(name: &str, Outage { cause, reason }: &Outage) -> Option<Finding> {
     let critical =
         |kind, text: &str, help: &str| Finding::new(Critical, kind, format!("{text}: {reason}"), help);
@@ -99,6 +104,8 @@ pub(super) fn service(status: &PipelineStatus) -> Option<Finding> {
         finding.alert.event = failure.sequence.and_then(|sequence| sequence.try_into().ok());
         return Some(finding);
     }
+    // In the first two cases, `status.problem` says why the service answers no requests. A detached service
+    // isn't running. "Both pipelines" are its log and its outputs.
     let finding = match (service.phase, &service.snapshot_problem) {
         (ServicePhase::Recovering, _) => Finding::new(
             Warning,
@@ -124,8 +131,9 @@ pub(super) fn service(status: &PipelineStatus) -> Option<Finding> {
     Some(finding)
 }
 
-/// Reports a stopped source, or an embedded source that accepts no events. A served pipeline that accepts no
-/// events is reported as an outage instead.
+/// Reports a pipeline that is stopped or accepts no events. A pipeline that isn't *served* is run by the
+/// program that embeds the server. If a served pipeline accepts no events, the rule `outage` reports that
+/// instead.
 pub(super) fn state(status: &PipelineStatus) -> Option<Finding> {
     let finding = match (status.state, status.source.is_served()) {
         (PipelineState::Stopped, true) => Finding::new(
@@ -151,6 +159,7 @@ pub(super) fn state(status: &PipelineStatus) -> Option<Finding> {
     Some(finding)
 }
 
+/// Reports that this server can't reach a part of the cluster.
 pub(super) fn cluster(reason: &str) -> Finding {
     let text = format!("A part of the cluster can't be reached: {reason}");
     Finding::new(
@@ -171,6 +180,7 @@ pub(super) fn warning(pipeline: Option<&str>, text: &str) -> Finding {
     finding
 }
 
+/// Reports a replica that was moved to `path` instead of being erased.
 pub(super) fn moved_aside(path: &Path) -> Finding {
     let text = format!(
         "A replica is damaged, has another history, or has missed events that retention has removed. It was moved \
@@ -182,6 +192,8 @@ pub(super) fn moved_aside(path: &Path) -> Finding {
     Finding::new(Warning, AlertKind::Replication, text.clone(), help).with_key(&text)
 }
 
+/// Reports the servers that are down, in one alert that starts when the first of them went down. Returns
+/// `None` if `down` is empty.
 pub(super) fn servers(down: &[(String, SystemTime)]) -> Option<Finding> {
     let since = down.iter().map(|(_, since)| *since).min()?;
     let names: Vec<_> = down.iter().map(|(name, _)| name.as_str()).collect();
@@ -218,9 +230,11 @@ pub(super) fn input(input: &InputStatus, skipped: u64) -> Option<Finding> {
         _ => return None,
     };
     finding.alert.events = (skipped > 0).then_some(skipped);
+    // The input's name goes into the alert's field `stage`, so that each input has its own alert.
     Some(finding.in_stage(&input.name))
 }
 
+/// Reports that retention has recently removed this many events before a stage or group had handled them.
 pub(super) fn expired(stage: &str, events: u64) -> Option<Finding> {
     if events == 0 {
         return None;
@@ -230,6 +244,7 @@ pub(super) fn expired(stage: &str, events: u64) -> Option<Finding> {
     Some(Finding::new(Warning, AlertKind::Expired, text, help).in_stage(stage).with_events(events))
 }
 
+/// Reports a pipeline's dead letters that nobody has settled yet, and quotes the reason of the last one.
 pub(super) fn dead(letters: &OpenLetters) -> Finding {
     let OpenLetters { count, since, last: (stage, reason) } = letters;
     let reason: String = reason.chars().take(MAX_REASON_CHARACTERS).collect();
@@ -241,7 +256,8 @@ pub(super) fn dead(letters: &OpenLetters) -> Finding {
     Finding::new(Warning, AlertKind::DeadLetters, text, help).with_events(*count).with_since(Some(*since))
 }
 
-/// Warns that the server can't tell whether a pipeline has open dead letters, which nobody has settled yet.
+/// Warns that a pipeline's dead letters can't be read, so the server can't tell whether any are *open*, which
+/// means not yet settled.
 pub(super) fn unreadable_letters(reason: &str) -> Finding {
     let text = format!("The dead letters can't be read: {reason}");
     let help = "Some of them may be open. Check the disk, and the files of the pipeline.";

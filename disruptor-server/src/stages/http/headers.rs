@@ -1,4 +1,7 @@
-//! The headers that describe the events of a request.
+//! The headers that describe the events of a request that an HTTP stage sends.
+//!
+//! The parameter `source` is `PIPELINE/STAGE`, the stage that sends the request. The *target* is the server
+//! that receives it.
 
 use disruptor_engine::{Attributes, Event, Sequence};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
@@ -28,7 +31,8 @@ const ENCODED: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'%');
 /// exceeds 8 KiB, which would turn the event into a dead letter.
 const MAX_TEXT_BYTES: usize = 6 << 10;
 
-/// Whether a stage's definition can replace this header.
+/// Whether a header in the stage's definition may replace the generated header with this name. Only the two
+/// headers with the events' sequences can't be replaced.
 pub(super) fn is_overridable(name: &HeaderName) -> bool {
     *name != FIRST && *name != LAST
 }
@@ -58,8 +62,9 @@ impl EventHeaders {
         headers
     }
 
-    /// Adds a percent-encoded header for each name and text, within `MAX_TEXT_BYTES`. Those that don't fit or
-    /// aren't valid are listed in the header `OMITTED` instead.
+    /// Adds a header for each name and text, with the text percent-encoded. These headers may take
+    /// `MAX_TEXT_BYTES` in total. If a header doesn't fit or isn't valid, its name is listed in the header
+    /// `OMITTED` instead.
     fn add_texts<'a>(&mut self, texts: impl Iterator<Item = (String, &'a str)>) {
         let mut room = MAX_TEXT_BYTES;
         let mut omitted = Vec::new();
@@ -83,6 +88,8 @@ impl EventHeaders {
     /// Returns the headers that every request has: its sequences, and an id that is the same for each retry.
     /// `media` is the `Content-Type`, if there is one.
     fn common(events: Events, identity: Sha256, media: Option<HeaderValue>) -> Self {
+        // The id is the first 128 bits of the hash. It is sent both as `webhook-id` (`ID`) and as
+        // `Idempotency-Key`, so that the target can recognize a retry by either header.
         let id = u128::from_be_bytes(*identity.finalize().first_chunk().expect("it has 32 bytes"));
         let id: HeaderValue = format!("msg_{id:032x}").parse().expect("it is ASCII");
         let always = [
@@ -100,16 +107,18 @@ impl EventHeaders {
 
     /// Returns an estimate of the memory that the headers use.
     pub(super) fn bytes(&self) -> usize {
+        // 128 bytes are allowed for each header's overhead.
         self.iter().map(|(name, value)| 128 + name.as_str().len() + value.len()).sum()
     }
 }
 
 /// Returns a header's name and text for each of the event's CloudEvents attributes.
 fn attribute_texts<'a>(event: &Event<'a>) -> impl Iterator<Item = (String, &'a str)> {
-    // The HTTP binding of CloudEvents sends this attribute as `Content-Type`, without percent-encoding.
+    // Leave out the content type. The HTTP binding of CloudEvents sends it as `Content-Type`, and not as a
+    // `ce-` header.
     let mut attributes: Vec<_> =
         event.attributes().filter(|(name, _)| *name != Attributes::CONTENT_TYPE).collect();
-    // The required attributes come first, so that they are the last to be omitted.
+    // Sort the required attributes first, because `add_texts` omits headers once its room is used up.
     attributes.sort_by_key(|(name, _)| !REQUIRED_ATTRIBUTES.contains(name));
     attributes.into_iter().map(|(name, text)| (format!("ce-{name}"), text))
 }
@@ -126,14 +135,16 @@ fn media_type(event: &Event<'_>) -> Option<HeaderValue> {
     match content_type(event).and_then(|media| media.parse().ok()) {
         Some(declared) => Some(declared),
         None if event.is_json() => Some(HeaderValue::from_static(content::JSON)),
-        // The target would take any `Content-Type` for an attribute of the CloudEvent.
+        // An event with attributes is sent as a CloudEvent, whose `Content-Type` is one of its attributes. A
+        // default type would give the event an attribute that it never had.
         None if has_attributes(event) => None,
         None => Some(HeaderValue::from_static("application/octet-stream")),
     }
 }
 
-/// Hashes what identifies a delivery. It uses only what the journal stores, so every replica gets the same
-/// hash.
+/// Hashes what identifies this stage's delivery of an event: `source`, and the event's sequence, time and id.
+/// A request's id is made from this hash. Every replica gets the same hash, because it uses only fields of
+/// the event that the journal stores.
 fn identity(source: &str, event: &Event<'_>) -> Sha256 {
     Sha256::new()
         .chain_update(delivery_id(source, event))
@@ -152,8 +163,10 @@ impl BatchHeaders {
         Self { events: Events::only(first.sequence), identity: identity(source, first) }
     }
 
+    /// Adds a further event to the request.
     pub(super) fn add(&mut self, event: &Event<'_>) {
         self.events.last = event.sequence;
+        // The request's id depends on all its events, so a request with other events gets another id.
         self.identity.update(event.sequence.to_le_bytes());
     }
 

@@ -1,4 +1,7 @@
-//! What the leader writes its own entries with, and when it does so again.
+//! Helpers for the entries that a service's leader logs by itself, such as ticks and the ends of sessions.
+//!
+//! The service's supervisor thread writes these entries through the *gate*, which admits entries to the log.
+//! It then sleeps until it is woken, or until the next attempt is due.
 
 use std::time::Duration;
 
@@ -30,9 +33,10 @@ impl<'a, D: Declaration> Leading<'a, D> {
     /// the supervisor's sleep: zero if those entries are processed already, and otherwise `None`.
     pub(super) fn wake_after(&self, end: Sequence) -> Option<Duration> {
         let wake_at = &self.handle.ports.wake_at_sequence;
-        // A request for an earlier sequence stays in force.
+        // There is only one `wake_at`. If the supervisor has already asked for an earlier sequence, keep
+        // that.
         wake_at.set(wake_at.get().min(end));
-        // The collector may have passed `end` before it saw the request, and may then send no wake-up.
+        // The collector may have passed `end` before `wake_at` was set, and then sends no wake-up.
         if self.gate.processed() >= end { Some(Duration::ZERO) } else { None }
     }
 }
