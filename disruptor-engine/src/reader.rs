@@ -76,7 +76,8 @@ impl Reader {
                     Event::decode(sequence, &self.stored).ok_or(ConsumeError::Envelope { sequence })?;
                 return Ok(Some(event));
             }
-            // A timer ends a wait without bringing an event, so all waits share the limit.
+            // Wait for the journal to grow. It may grow by only a timer, a scheduled message that readers
+            // skip until it is published. The loop then waits again, so all waits share the one limit.
             let waited = waiting_since.get_or_insert_with(Instant::now).elapsed();
             let has_more = self.follow.wait(limit.saturating_sub(waited))?;
             if !has_more {
@@ -85,8 +86,9 @@ impl Reader {
         }
     }
 
-    /// Copies the next event that isn't a timer into `stored`, and returns its sequence. Returns `None` if
-    /// the journal has no such event yet.
+    /// Copies the next event into `stored`, and returns its sequence. Returns `None` if the journal has no
+    /// further event yet. It skips timers, which are scheduled messages: each is published as an event of its
+    /// own when it is due.
     #[inline]
     fn copy_next_event(&mut self) -> Result<Option<Sequence>, ConsumeError> {
         while let Some(event) = self.follow.next_event()? {

@@ -1,4 +1,8 @@
 //! The handle of a running service.
+//!
+//! The *supervisor* is the thread that runs the service, and the handle leaves it commands. A *run* is one
+//! start of the stages, which begins with a recovery. A service is *attached* while it has its two streams,
+//! the log and the outputs, and *detached* otherwise.
 
 use std::fmt;
 use std::ops::Range;
@@ -51,7 +55,8 @@ impl<D: Declaration> Owner<D> {
         let mut supervisor = lock(&self.supervisor);
         let shared = &self.shared;
         let Some(thread) = supervisor.take() else {
-            // `lead` may have been called for an `attach` that has failed.
+            // The service isn't running, but `lead` may have been called for an `attach` that has failed.
+            // Undo that, so that the next `attach` starts a standby.
             shared.signals.leads.set(false);
             return None;
         };
@@ -66,6 +71,7 @@ impl<D: Declaration> Owner<D> {
             failure = current.status.failure.take();
             current.status.phase = Phase::Detached;
         });
+        // Withdraw the command, or the supervisor of the next `attach` would obey it too.
         lock(&shared.commands).stop = None;
         // Drop the streams outside the status lock, because closing a stream blocks on disk I/O.
         drop(streams);
@@ -186,6 +192,7 @@ impl<D: Declaration> Service<D> {
     #[doc(hidden)]
     #[must_use]
     pub fn delays_queries(&self) -> bool {
+        // Ask as a query would that needn't see any particular entry, so only a recovery can delay it.
         let before_every_entry = -1;
         matches!(self.0.shared.queried_ports(before_every_entry), Err(CallError::Recovering))
     }
@@ -240,7 +247,9 @@ impl<D: Declaration> Service<D> {
         self.decide(&failed, |commands| commands.skips.push(sequence))
     }
 
-    /// Fails if the input with this sequence has stopped the service, although an earlier run has handled it.
+    /// Refuses the skip of an input that has already had consequences: an earlier run has answered it, or an
+    /// effect has acted on it. This checks only the input at which the service has stopped. For any other
+    /// sequence or kind of failure, it returns `Ok`, and leaves the checks to `failed_status`.
     fn refuse_handled_input(&self, sequence: Sequence) -> Result<(), Error> {
         let Some(streams) = self.streams() else { return Ok(()) };
         let has_stopped_at_input = self
@@ -268,8 +277,9 @@ impl<D: Declaration> Service<D> {
         self.decide(&failed, |commands| commands.accepted_divergences.push(sequence))
     }
 
-    /// Returns the status if this replica leads, and has a failure at this sequence to which the operator's
-    /// command `applies`. Otherwise returns an error, in which `verb` names the command.
+    /// Checks that an operator's command fits the service's failure, and returns the status. This replica
+    /// must lead, the failure must be at this sequence, and `applies` must return true for it. `verb` names
+    /// the command in the error message.
     fn failed_status(
         &self,
         sequence: Sequence,
@@ -296,7 +306,8 @@ impl<D: Declaration> Service<D> {
     fn decide(&self, failed: &Status, decision: impl FnOnce(&mut Commands)) -> Result<(), Error> {
         self.recover_after(failed, decision)?;
         // A new recovery doesn't prove that the decision was replicated: one also starts when a replaced
-        // leader is attached again. `decided_recovery` numbers the last recovery with a replicated decision.
+        // leader is attached again. So check `decided_recovery`. Recoveries are numbered, and once a decision
+        // is replicated, the supervisor stores the number of the failed recovery there.
         let failed_recovery = failed.recoveries;
         let is_replicated = lock(&self.0.shared.current).decided_recovery >= failed_recovery;
         if !is_replicated {
@@ -318,6 +329,8 @@ impl<D: Declaration> Service<D> {
                 reason: "the service hasn't failed, so it needs no restart".to_owned(),
             });
         }
+        // A handler that has crashed the process is kept from running again. The operator's restart lifts
+        // that ban.
         self.0.shared.signals.with_isolation(|it| it.allow_all());
         self.recover_after(&status, |commands| commands.restart = true)
     }
@@ -338,7 +351,9 @@ impl<D: Declaration> Service<D> {
     pub fn snapshot(&self) -> Result<SnapshotStatus, Error> {
         let shared = &self.0.shared;
         let before = self.live_status()?;
+        // Clear an earlier snapshot's problem, because the wait below would report it as this one's.
         shared.update(|current| current.status.snapshot_problem = None);
+        // If saving a state has crashed the process, saves are banned. The operator's request lifts that ban.
         shared.signals.with_isolation(|it| it.allow_snapshots());
         shared.command(|commands| commands.snapshot = true);
         // The request adds an entry to the log at `before.committed` or later. So the new snapshot includes
@@ -353,7 +368,8 @@ impl<D: Declaration> Service<D> {
         loop {
             let replayed_before = self.replayed_entries();
             let result = self.wait_for(outcome);
-            // A timeout is the only error that the status doesn't show.
+            // `wait_for` has no separate error for a timeout. But every other error comes from the status, so
+            // an error that the status doesn't show is a timeout.
             let status_shows_error = || matches!(outcome(&self.status()), Some(Err(_)));
             let has_timed_out = result.is_err() && !status_shows_error();
             if has_timed_out && self.replayed_entries() > replayed_before {
@@ -374,7 +390,8 @@ impl<D: Declaration> Service<D> {
         if let Some(failure) = &status.failure {
             return Some(Err(failure.clone().into()));
         }
-        // Only a leader saves snapshots.
+        // Only a leader saves snapshots. `refusal` returns the error that a call would get, usually
+        // `NotLeader`.
         if !status.leads {
             return Some(Err(self.0.shared.refusal().into()));
         }
@@ -417,8 +434,9 @@ impl<D: Declaration> Service<D> {
             if status.version >= version {
                 return Some(Ok(sequence));
             }
-            // The version is still lower, so another leader has replaced the entry. That is certain only
-            // after a recovery, because at its start the status may have the previous run's version.
+            // The service has processed the upgrade's sequence, but its version is still lower. So another
+            // leader has replaced the entry. Conclude that only once the recovery has finished, because at
+            // the start of a recovery, the status may still show the previous run's version.
             let has_recovered = matches!(status.phase, Phase::Standby | Phase::Live);
             if has_recovered {
                 let reason = "the leader has changed before the upgrade was committed: repeat the command";
@@ -494,8 +512,9 @@ impl<D: Declaration> Service<D> {
             .map_err(|reason| Error::Rejected { reason })
     }
 
-    /// Stores the streams, and sets the phase to `Recovering`. This also ends the effects of `hold_sessions`
-    /// and `expect_start`.
+    /// Stores the streams, and sets the phase to `Recovering`. It also clears two flags that last only until
+    /// an `attach`: `is_unreachable`, which keeps sessions from expiring, and `is_expected`, which makes
+    /// requests to a detached service wait instead of fail.
     fn enter_recovery(&self, streams: &Streams) {
         let shared = &self.0.shared;
         shared.signals.is_unreachable.set(false);
@@ -578,6 +597,7 @@ impl<D: Declaration> Service<D> {
         targets.extend(self.status().channels.into_iter().map(|channel| channel.target));
         targets.sort();
         targets.dedup();
+        // The route lists the connected services. Without a route, this service is connected to none.
         lock(&self.0.shared.route).as_ref().map_or_else(Vec::new, |route| route.names_of(&targets))
     }
 
@@ -588,10 +608,12 @@ impl<D: Declaration> Service<D> {
         couriers::hold(&self.0.shared, log);
     }
 
-    /// Ends the pause of [`hold_channels`](Self::hold_channels). Returns true if the pause has lasted long
-    /// enough: the log has no message or other entry of a channel at the sequences in `held`.
+    /// Ends the pause of [`hold_channels`](Self::hold_channels). The pause also expires by itself, so this
+    /// returns whether it has lasted long enough. It has if the log has no message or other entry of a
+    /// channel at the sequences in `held`.
     #[doc(hidden)]
     pub fn release_channels(&self, log: &Stream, held: Range<Sequence>) -> Result<bool, Failure> {
+        // The argument is when the pause ends, and `None` means that there is no pause.
         self.0.shared.gate.hold_channels(None);
         couriers::is_quiet(log, held)
     }
@@ -616,7 +638,7 @@ impl<D: Declaration> Service<D> {
         *lock(&self.0.shared.signals.isolation) = Some(isolation);
     }
 
-    /// Returns false if this replica has diverged, unless
+    /// Returns whether this replica may become the leader. It may not if it has diverged, unless
     /// [`Builder::accept_divergence`](crate::Builder::accept_divergence) allows that divergence. Other
     /// failures don't prevent leading, because they affect all replicas equally, and only a leader can record
     /// a skip.

@@ -9,6 +9,10 @@
 //! record then has the expected number, and JetStream accepts it. Each record therefore also carries its
 //! leader's epoch, and `NatsCheckpoint::counts` tells readers which records to skip.
 //! For the same reason, a leader never sends two records with the same number in one epoch.
+//!
+//! A *record* is a message of that JetStream stream, and its *stamp* is its NATS headers. The *epoch*
+//! increases with each record that names a leader. JetStream replicates the log among the NATS servers, and
+//! the *log's leader* is one of those servers. It isn't the pipeline's leader, which writes the records.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -76,8 +80,8 @@ impl Stored {
         self.message.len()
     }
 
-    /// Decodes the record. A record that was corrupted in NATS is treated as lost, because the replicas have
-    /// its content.
+    /// Decodes the record. If it doesn't match the checksum in its stamp, it was corrupted in NATS. This then
+    /// fails with `Error::Log`, as for a lost log, which the servers rebuild from their replicas.
     pub(crate) fn decode(&self) -> Result<Record, Error> {
         if self.stamp.fits(&self.message) { Record::decode(&self.message) } else { Err(Error::Log) }
     }
@@ -121,6 +125,8 @@ impl Log {
     pub(crate) async fn append(&self, record: Bytes, stamp: &Stamp, after: u64) -> Result<PendingAck, Error> {
         let message =
             PublishMessage::build().payload(record).headers(stamp.headers()).expected_last_sequence(after);
+        // If the connection is lost, no response comes, so the returned future then fails at once. Listen
+        // before sending, so that no disconnect is missed.
         let disconnect = self.cluster.disconnects().next();
         let sent = self.cluster.context().send_publish(self.subject.clone(), message).await;
         let answer = sent.map_err(|error| Error::nats("write to the log", error))?.into_future();
@@ -132,7 +138,9 @@ impl Log {
         }))
     }
 
-    /// Returns the record with this number, which is known to be written. Any NATS server may supply it.
+    /// Returns the record with this number, which is known to be written. It first asks any NATS server,
+    /// which is cheaper. If that fails, or the record is missing `MAX_MISSES` times, it asks the log's
+    /// leader.
     pub(crate) async fn get(&self, number: u64) -> Result<Entry, Error> {
         for _ in 0..MAX_MISSES {
             match self.ask("read the log", ATTEMPT_TIMEOUT, self.stream.direct_get(number)).await {
@@ -149,7 +157,8 @@ impl Log {
     }
 
     /// Returns the record with this number from the NATS server that leads the log, which never lags. The
-    /// caller must know that the record before it was written.
+    /// caller must know that the record before it was written. If the log ends before that earlier record,
+    /// NATS has lost records, and this fails with `Error::Log`.
     pub(crate) async fn get_surely(&self, number: u64) -> Result<Entry, Error> {
         let state = self.state().await?.ok_or_else(leaderless)?;
         let has_lost_previous_record = state.last_sequence + 1 < number;
@@ -170,18 +179,21 @@ impl Log {
         }
     }
 
-    /// Returns the number of the log's last record, and whether the log still has the records that this
-    /// checkpoint covers. Returns `None` if the log's [state](Self::state) is unknown.
+    /// Returns the number of the log's last record, and whether the log still has the records that a replica
+    /// has read, according to its `checkpoint`. Returns `None` if the responding NATS server knows no leader
+    /// of the log, so that the log's [state](Self::state) is unknown.
     pub(crate) async fn check(&self, checkpoint: &NatsCheckpoint) -> Result<Option<LogEnd>, Error> {
         let Some(state) = self.state().await? else { return Ok(None) };
         let last = state.last_sequence;
         let is_intact = if knows_checksum_of(checkpoint, last) {
-            // Each checksum covers the one before, so comparing the last record compares them all.
+            // The checkpoint is at the log's last record. Each checksum covers the one before, so comparing
+            // the last record compares them all.
             let entry = self.get_surely(last).await?;
             matches!(entry, Entry::Record(it) if it.stamp.checksum() == checkpoint.checksum)
         } else {
-            // Only the length can be compared. Any other mismatch is detected when the replica reads the next
-            // valid record.
+            // The checkpoint has no checksum for the last record, so check only that the log reaches
+            // `checkpoint.log`, the last record that the replica has read. Any other mismatch is detected
+            // when the replica reads the next valid record.
             last >= checkpoint.log
         };
         Ok(Some(LogEnd { last, is_intact }))
@@ -190,8 +202,9 @@ impl Log {
     /// Moves the log's leadership away from the NATS server `server`, if it leads and another one is up to
     /// date. The caller needs a timeout, because this waits until the move is done.
     ///
-    /// Losing the log's leader stops all writes for 4 to 9 seconds, and no setting of nats-server shortens
-    /// that.
+    /// The pipeline's leader calls this with its local NATS server, so that one machine's failure doesn't
+    /// take down both leaders. Losing the log's leader stops all writes for 4 to 9 seconds, and no setting of
+    /// nats-server shortens that.
     pub(crate) async fn keep_away_from(&self, server: &str) -> Result<(), Error> {
         let Some(cluster) = self.info().await?.cluster else { return Ok(()) };
         if cluster.leader.as_deref() != Some(server) {
@@ -226,6 +239,7 @@ impl Log {
     /// Returns the epoch of the last record, or `None` if there is no such record, or it names no epoch.
     pub(crate) async fn last_epoch(&self) -> Result<Option<u64>, Error> {
         let last = self.last().await?;
+        // Records are numbered from 1, so 0 means that none was ever written.
         if last == 0 {
             return Ok(None);
         }
@@ -235,8 +249,9 @@ impl Log {
         }
     }
 
-    /// Like [`last`](Self::last), but fails if the log isn't writable. A read alone can't tell, because the
-    /// log's leader keeps responding for about ten seconds after it has lost its peers.
+    /// Returns the number of the last record, but fails if the log isn't writable, because most of its NATS
+    /// servers are down. A successful read doesn't show that they are up: the log's leader keeps responding
+    /// for about ten seconds after it has lost its peers.
     pub(crate) async fn probe(&self) -> Result<u64, Error> {
         let info = self.info().await?;
         if live_servers(&info) < majority(info.config.num_replicas) {
@@ -245,11 +260,13 @@ impl Log {
         Ok(info.state.last_sequence)
     }
 
-    /// Returns the log's state, or `None` if the response came from a NATS server that knows no leader of the
-    /// log. Such a server reports its own replica, which may be far behind. It does so even while the other
-    /// servers have a leader, and JetStream passes on only the first response.
+    /// Returns the log's state, such as the numbers of its first and last records. Returns `None` if the
+    /// response came from a NATS server that knows no leader of the log, because such a server reports its
+    /// own copy, which may be far behind. That can happen even while the other servers have a leader, because
+    /// only the first response is passed on.
     async fn state(&self) -> Result<Option<stream::State>, Error> {
         let info = self.info().await?;
+        // A single NATS server reports no cluster, and has the only copy.
         let is_led = info.cluster.is_none_or(|cluster| cluster.leader.is_some());
         Ok(is_led.then_some(info.state))
     }
@@ -280,7 +297,8 @@ impl Log {
         }
     }
 
-    /// Waits for a response until the timeout, or until the connection is lost.
+    /// Waits for a response until the timeout, or until the connection is lost. `what` names the request in
+    /// the error message.
     async fn ask<T>(
         &self,
         what: &'static str,
@@ -302,13 +320,14 @@ pub(crate) fn leaderless() -> Error {
 
 /// Whether the checkpoint's checksum is that of the record with this number.
 fn knows_checksum_of(checkpoint: &NatsCheckpoint, number: u64) -> bool {
-    // `log` is the last record that was read, but `checksum` belongs to the last valid one. They differ if a
-    // late record of another epoch has interrupted the log.
+    // `log` is the last record that the replica has read, but `checksum` belongs to the last one that it
+    // didn't skip. They are different records while `is_interrupted` is set: after a former leader's late
+    // record, all records are skipped until a new epoch begins.
     checkpoint.log == number && checkpoint.checksum.is_some() && !checkpoint.is_interrupted
 }
 
-/// Counts the log's NATS servers that are known to be up: the one that has responded, and those that it
-/// hears.
+/// Counts the log's NATS servers that are known to be up: the one that has sent `info`, and those from which
+/// it has heard lately.
 fn live_servers(info: &stream::Info) -> usize {
     match &info.cluster {
         // While the log has no leader, any NATS server may respond. Trust the list of replicas only if the

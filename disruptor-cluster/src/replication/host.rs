@@ -5,7 +5,7 @@ use disruptor_engine::Stream;
 /// The application that uses a replicated stream.
 pub trait Host: Send + 'static {
     /// Called with the opened stream, while this node is still a standby. It is called again after each
-    /// [`release`](Self::release). For a replica that has moved from NATS to Raft, the call waits until the
+    /// [`release`](Self::release). For a replica that has moved from NATS to Raft, it is called only once the
     /// cluster has settled which of the replica's events are committed.
     fn follow(&mut self, stream: Stream);
 
@@ -41,8 +41,8 @@ pub trait Host: Send + 'static {
         true
     }
 
-    /// Whether some node is known to have events of this stream. If so, an empty replica that finds an empty
-    /// log waits for that node instead of starting a new history.
+    /// Whether some node is known to have events of this stream. If so, an empty replica that finds the
+    /// replicated log empty waits for that node, instead of starting the stream again from nothing.
     fn expects_events(&self) -> bool {
         false
     }

@@ -46,7 +46,7 @@ impl Lanes {
         self.are_used.store(true, Ordering::Relaxed);
     }
 
-    /// Rejects messages from outside the engine.
+    /// Marks the engine as stopping. Publishers outside the engine check `is_closed`, and then fail.
     pub(super) fn close(&self) {
         self.is_closed.store(true, Ordering::Relaxed);
         // A publisher that bypasses the lanes doesn't look at `is_closed`, so make all of them use the lanes.
@@ -57,7 +57,8 @@ impl Lanes {
         self.is_closed.load(Ordering::Relaxed)
     }
 
-    /// Repeats `attempt` until it returns a value. Waiting publishers of the other lane may go first.
+    /// Repeats `attempt`, which returns `None` while the ring is full, until it returns a value. Meanwhile,
+    /// this publisher counts as waiting in `lane`, and makes no attempt while it is the other lane's turn.
     pub(super) fn publish<T>(&self, lane: Lane, mut attempt: impl FnMut() -> Option<T>) -> T {
         let waits = Waits::begin(&self.waiting[lane as usize]);
         let mut attempts: u32 = 0;
@@ -74,11 +75,15 @@ impl Lanes {
         }
     }
 
-    /// The async version of `publish`.
+    /// Repeats `attempt`, which returns `None` while the ring is full, until it returns a value. It makes no
+    /// attempt while it is the other lane's turn. This is the async version of `publish`.
+    ///
+    /// The counters are updated only if the lanes are in use. Until then, there is no urgent publisher to
+    /// take turns with.
     pub(super) async fn publish_async<T>(&self, lane: Lane, mut attempt: impl FnMut() -> Option<T>) -> T {
         let attempts = wait_for_room(|| {
-            // A task counts as waiting only while it is being polled. A task that is never polled again must
-            // not block the other lane.
+            // A task counts as waiting only during an attempt, and not in the pauses between attempts.
+            // Otherwise, a task that is never polled again would block the other lane forever.
             let _waits =
                 if self.are_used() { Some(Waits::begin(&self.waiting[lane as usize])) } else { None };
             if self.is_turn_of(lane) { attempt() } else { None }
@@ -110,7 +115,8 @@ impl Lanes {
         self.waiting[lane as usize].load(Ordering::Relaxed) > 0
     }
 
-    /// Counts a published message towards the limit of urgent messages in a row.
+    /// Updates `in_a_row` after a message was published. A normal message resets the count. An urgent message
+    /// adds to it only if it has overtaken a waiting normal one.
     fn count(&self, lane: Lane) {
         if lane == Lane::Normal {
             self.in_a_row.store(0, Ordering::Relaxed);

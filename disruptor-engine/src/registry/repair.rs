@@ -1,4 +1,12 @@
 //! Rewrites a consumer's damaged files, if their contents are in memory or in a second copy.
+//!
+//! A consumer's *small files* are all but its snapshot: its position, its *outcomes* (the events that it has
+//! rejected or dead-lettered) and, for a group, its state. The position and a group's state are each stored
+//! in two copies, which are written in turn. Such a file is *torn* if one copy is unreadable, as after a
+//! crash during a save. The other copy may then be one save behind.
+//!
+//! Writes go through `fence.guard`, which refuses them once the stream has been opened again by another
+//! owner.
 
 use super::inspect::{Flaw, inspect};
 use super::layout::SLOTS;
@@ -21,7 +29,8 @@ impl Named {
         self.fence.guard(|| slots.read()?.map_or(Ok(()), |contents| slots.write(&contents)))
     }
 
-    /// Like [`inspect`], but locks out all writes, so that a write in progress doesn't look like damage.
+    /// Returns the first flaw of the small files, like [`inspect`]. It holds the locks of the position, the
+    /// state and the outcomes meanwhile, so that a write in progress doesn't look like damage.
     fn inspect_at_rest(&self) -> Result<Option<Flaw>, Error> {
         let _stored = lock(&self.stored);
         let _saving = lock(&self.saving);
@@ -35,8 +44,9 @@ impl Named {
         if looks_intact {
             return Ok(None);
         }
-        // A file that was torn when the stream was opened is left alone, because a standby may still get the
-        // lost save from another replica.
+        // If a file was already torn when the stream was opened, its last save may be missing from memory
+        // too. A standby may still get that save from another replica, so don't rewrite anything yet.
+        // `accept_torn_files` does that once the stream is about to lead.
         if lock(&self.torn).is_some() {
             return Ok(None);
         }
@@ -51,13 +61,15 @@ impl Consumers {
     pub(crate) fn accept_torn_files(&self) {
         for named in self.all() {
             let Some(path) = lock(&named.torn).take() else { continue };
-            // If this fails, the next open finds the file torn again.
+            // The torn file holds the position or a group's state, so rewrite both. An error is ignored,
+            // because the next open then finds the file torn again.
             let _ = named.rewrite().and_then(|()| named.rewrite_slot());
             self.findings.add_repair(format!(
                 "{} was damaged, or a crash had torn it, so `{}` may get some events again",
                 path.display(),
                 named.name
             ));
+            // Stop reporting the torn file as the stream's damage.
             self.findings.forget_torn();
         }
     }
@@ -68,8 +80,8 @@ impl Consumers {
     pub(crate) fn scrub(&self, name: &str) -> Result<u64, Error> {
         let Some(named) = self.get(name) else { return Ok(0) };
         let checked = self.scrub_named(&named);
-        // The files of a consumer that was removed meanwhile look damaged. The lock waits for a removal that
-        // is in progress.
+        // The files of a consumer that was removed meanwhile look damaged, so discard the result for such a
+        // consumer. Taking the lock waits for a removal that is in progress.
         let _changing = self.lock_changes();
         if self.has(&named) { checked } else { Ok(0) }
     }
@@ -101,7 +113,8 @@ impl Consumers {
         Ok(())
     }
 
-    /// Returns the damage of a file of which one copy was unreadable when the stream was opened, if any.
+    /// Returns the damage to report for a file that was torn when the stream was opened, if any consumer
+    /// still has such a file.
     pub(crate) fn torn_file(&self) -> Option<Damage> {
         self.all().iter().find_map(|named| Flaw::Torn(lock(&named.torn).clone()?).damage())
     }

@@ -11,8 +11,9 @@ impl StreamCore {
         &self.consumers.findings
     }
 
-    /// Records the error if it is damage, and returns the error. Once the stream has ended, an error proves
-    /// no damage, because another writer may be changing the files.
+    /// Records the error as the stream's damage if it reports a damaged file, and returns the error
+    /// unchanged. Records nothing once the stream has ended: another writer may then be changing the files,
+    /// so intact files can look damaged.
     pub(crate) fn noticed(&self, error: Error) -> Error {
         if !self.signal.has_ended() {
             self.findings().notice(&error);

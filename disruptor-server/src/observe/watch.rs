@@ -1,5 +1,9 @@
 //! The background thread that evaluates the alerts, records the history and measures disk use, and the one
 //! that scrubs.
+//!
+//! A *source* is anything that the server monitors: a served pipeline, a declared pipeline or an engine with
+//! agents. The *history* holds the sources' metrics of the last day, and gets a *point* every 10 s. A
+//! pipeline has an *outage* while it takes no events.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -42,7 +46,8 @@ pub(crate) struct Watch {
 
 impl Watch {
     pub(crate) fn start(observer: Arc<Observer>) -> std::io::Result<Self> {
-        // Measure now, so that even the first scrape has all metrics.
+        // Measure now, so that even the first scrape has all metrics. Both calls store their results in the
+        // observer, where a scrape reads them.
         observer.measure_disk();
         observer.evaluate(&AlertOverrides::default());
         let mut watch = Self::default();
@@ -51,7 +56,8 @@ impl Watch {
         Ok(watch)
     }
 
-    /// Starts a thread. Its receiver is disconnected when this value is dropped, which tells `run` to return.
+    /// Starts a thread that calls `run`. Nothing is ever sent to the receiver that `run` gets. Dropping the
+    /// `Watch` disconnects the channel, which tells `run` to return.
     fn spawn(
         &mut self,
         name: &str,
@@ -68,6 +74,7 @@ impl Watch {
 
 impl Drop for Watch {
     fn drop(&mut self) {
+        // Dropping the senders tells the threads to return.
         self.stops.clear();
         for thread in self.threads.drain(..) {
             // A thread that panicked has already printed its message.
@@ -92,7 +99,9 @@ impl Files {
     }
 }
 
-/// Returns the size that a source had in the `previous` measurement, if it has been idle ever since.
+/// Returns the size that a source had in the `previous` measurement, if it has been idle since before that
+/// measurement began. Returns `None` if the source must be measured again. `idle_since` is `None` for a
+/// source that isn't idle.
 fn unchanged_bytes(previous: &DiskUse, source: &str, idle_since: Option<Instant>) -> Option<u64> {
     let measured_at = previous.began?.last;
     if idle_since? < measured_at { previous.bytes_by_source.get(source).copied() } else { None }
@@ -146,7 +155,8 @@ impl Observer {
         }
     }
 
-    /// Runs the jobs that are due. The alerts are also evaluated after each point of the history.
+    /// Runs the jobs that are due. The alerts are also evaluated after each point of the history. If neither
+    /// is due, a clustered server has woken to look for outages.
     fn run_due_jobs(&self, timetable: &mut Timetable) {
         let now = Instant::now();
         if now >= timetable.next_point {
@@ -170,20 +180,25 @@ impl Observer {
         timetable.next_point = Instant::now() + History::until_next_point(SystemTime::now());
 
         self.measure_disk();
+        // Measure how near the process is to the system's limits.
         *lock(&self.limits) = LimitUse::measure();
         self.share_settled();
     }
 
-    /// Adjusts the file that reserves disk space, evaluates the alerts, and schedules the next evaluation.
+    /// Evaluates the alerts, and schedules the next evaluation. It first adjusts the reserve, a file that
+    /// only occupies disk space. That file is removed when the disk is nearly full, so that stages can still
+    /// store their positions, and is created again when there is plenty of room.
     fn update_alerts(&self, timetable: &mut Timetable) {
         crate::pipelines::adjust_reserve(self.pipelines.directory());
         let begun = Instant::now();
+        // This stores the alerts for health probes and scrapes, so its result isn't needed.
         self.evaluate(&AlertOverrides::default());
         // After a slow evaluation, rest for `IDLE_RATIO` times its duration, to save processor time.
         timetable.next_alerts = Instant::now() + ALERT_INTERVAL.max(begun.elapsed() * IDLE_RATIO);
     }
 
-    /// Notes when each new outage began, which starts its grace period, and sets when to look again.
+    /// Notes when each new outage began, and sets when to look again. A replicated pipeline's outage is
+    /// reported only after a grace period, which starts at the first look that sees it.
     fn look_for_outages(&self, begun: Instant, timetable: &mut Timetable) {
         // The call itself notes the new outages, so its result isn't needed.
         self.outages();
@@ -192,7 +207,7 @@ impl Observer {
         timetable.outage_interval = rest.clamp(OUTAGE_INTERVAL, 4 * OUTAGE_INTERVAL);
     }
 
-    /// Adds a point to the history of each source.
+    /// Adds a point to the history of each source. `elapsed` is the time since the previous point.
     fn record(&self, elapsed: Duration) {
         // Record nothing while the server is starting. The history would drop the pipelines that aren't open
         // yet, as if they had been deleted.
@@ -208,7 +223,8 @@ impl Observer {
         let now = Instant::now();
         let previous = self.reusable_disk_use(now);
         let files = self.files_of_sources(&previous);
-        // When the last measurement began that included the idle sources.
+        // `complete` is when the last measurement began that reused no sizes. `IDLE_DISK_INTERVAL` after
+        // that, the idle sources are measured again.
         let complete = match previous.began {
             Some(began) => began.complete,
             // No size is reused, so this measurement is a complete one.
@@ -230,8 +246,9 @@ impl Observer {
         if is_recent { previous } else { DiskUse::default() }
     }
 
-    /// Returns the files of each source that has any. The result doesn't hold the sources, so a pipeline that
-    /// is deleted while the disk is read can close.
+    /// Returns the directory of each source that has one, with its size if `previous` still has the right
+    /// one. The result keeps no reference to a source, so a pipeline that is deleted while the caller reads
+    /// the disk can still close.
     fn files_of_sources(&self, previous: &DiskUse) -> Vec<Files> {
         let mut files = Vec::new();
         for (name, source) in self.sources() {
@@ -252,8 +269,9 @@ impl Observer {
         }
     }
 
-    /// Lets the standbys know which dead letters were resent or dismissed under an earlier version, which
-    /// kept that in a local file. This copies the file into the stream's notes, which are replicated.
+    /// Tells the standbys which dead letters are *settled*, which means resent or dismissed. Earlier releases
+    /// recorded that only in a local file. This copies each pipeline's file into its stream's notes, which
+    /// are replicated.
     fn share_settled(&self) {
         let Some(cluster) = &self.cluster else { return };
         for (name, status) in cluster.statuses() {

@@ -1,4 +1,7 @@
 //! The graph of a server's pipelines that publish to each other.
+//!
+//! A pipeline's *targets* are the pipelines to which its stages publish. Its *inlet* is the handle through
+//! which other pipelines' stages publish to it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -63,6 +66,7 @@ impl Drop for Membership {
 }
 
 impl Neighbours {
+    /// Locks the map of the open pipelines.
     fn open(&self) -> MutexGuard<'_, BTreeMap<String, Neighbour>> {
         lock(&self.open)
     }
@@ -77,7 +81,8 @@ impl Neighbours {
         self.hides_names.load(Ordering::Relaxed)
     }
 
-    /// Adds a pipeline to the graph, unless that would create a cycle.
+    /// Adds a pipeline to the graph, unless that would create a cycle. It replaces any pipeline with the same
+    /// name, and stays until the returned guard is dropped.
     pub(crate) fn add(
         self: &Arc<Self>,
         definition: &Definition,
@@ -85,6 +90,7 @@ impl Neighbours {
     ) -> Result<Membership, Problem> {
         let mut open = self.open();
         check(definition, self.hides_names(), |name| open.get(name).map(|neighbour| &neighbour.targets))?;
+        // The number lets the guard tell this pipeline from a later one with the same name.
         // Relaxed: the numbers only have to differ.
         let number = self.count.fetch_add(1, Ordering::Relaxed);
         // Stages may not publish to a service's pipelines. They get the reason instead of the inlet.
@@ -103,7 +109,8 @@ impl Neighbours {
         check(definition, self.hides_names(), |name| open.get(name).map(|neighbour| &neighbour.targets))
     }
 
-    /// Returns a handle for publishing to a pipeline, or an error if the pipeline doesn't exist.
+    /// Returns a handle for publishing to a pipeline. Fails if the pipeline doesn't exist, or belongs to a
+    /// service. The error suggests a similar name, unless the names of other pipelines are secret.
     pub(crate) fn inlet(&self, name: &str) -> Result<Inlet, String> {
         let open = self.open();
         if let Some(neighbour) = open.get(name) {
@@ -124,6 +131,7 @@ pub(crate) fn check_together(definitions: &[Definition]) -> Vec<(usize, Problem)
         .iter()
         .map(|definition| (definition.name.as_str(), targets(definition).into_keys().collect()))
         .collect();
+    // All names come from the caller's own file, so none is secret.
     let hides_names = false;
     let mut problems = Vec::new();
     for (index, definition) in definitions.iter().enumerate() {
@@ -135,12 +143,13 @@ pub(crate) fn check_together(definitions: &[Definition]) -> Vec<(usize, Problem)
 }
 
 /// Fails if events could return to a definition's pipeline. `targets_of` returns the pipelines to which
-/// another pipeline publishes.
+/// another pipeline publishes. With `hides_names`, the error names only pipelines that the definition names.
 fn check<'a>(
     definition: &Definition,
     hides_names: bool,
     targets_of: impl Fn(&str) -> Option<&'a BTreeSet<String>>,
 ) -> Result<(), Problem> {
+    // `pointer` is the JSON pointer to where the definition names the target.
     for (target, pointer) in targets(definition) {
         let Some(path) = find_path(&target, &definition.name, &targets_of) else { continue };
         let cycle = show_cycle(&definition.name, &path, hides_names);
@@ -156,7 +165,8 @@ fn check<'a>(
 fn show_cycle(own: &str, path: &[String], hides_names: bool) -> String {
     let names = std::iter::once(own).chain(path.iter().map(String::as_str));
     let mut cycle: Vec<_> = names.map(|name| format!("`{name}`")).collect();
-    // The definition reveals only `own` and `target`, which are the first two names and the last.
+    // The user already knows `own` and `target` from the definition. They are the first two names and the
+    // last. With `hides_names`, one ellipsis replaces all names in between.
     let other_pipelines = 2..cycle.len() - 1;
     if hides_names && !other_pipelines.is_empty() {
         cycle.splice(other_pipelines, ["…".to_owned()]);

@@ -1,4 +1,13 @@
 //! The service's side of a client's connection. The server owns the socket and the protocol.
+//!
+//! A client numbers its calls in ascending order. The service stores each reply until the client
+//! *acknowledges* it. After a reconnect, the client resends its unanswered calls. Those that the service
+//! already has are *retries*, and get their stored replies.
+//!
+//! The *gate* admits calls to the log. The *collector* is the last stage, and puts the replies into the
+//! connection's *mailbox*. A *run* is one start of the service's stages, which begins with a recovery. A
+//! *message* is what the service sends to a session without being asked. The *grace period* is how long a
+//! session stays open without a connection.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -70,12 +79,14 @@ pub struct Connection<D: Declaration> {
     /// Present if the client's session was closed before it connected.
     ending: Option<Ending>,
     acknowledged: u64,
-    /// The replies that precede the messages of the entries below this sequence have been passed on.
+    /// The messages of the entries below this sequence may be sent, because the replies that must precede
+    /// them have been passed on.
     messages_end: Sequence,
 }
 
 impl<D: Declaration> Drop for Connection<D> {
     fn drop(&mut self) {
+        // Start the session's grace period, unless a newer connection has taken the session over.
         if let Some(attachment) = &self.attachment {
             attachment.detach(nanos(SystemTime::now()));
         }
@@ -108,8 +119,11 @@ struct Start<R> {
 }
 
 impl<D: Declaration> Registration<D> {
-    /// Catches up with the log, and fails with `HistoryLost` if the log lacks the call of `last_reply`. The
-    /// result has no session. `opening` is passed to `catch_up`.
+    /// Waits until the service has processed the client's earlier calls, and returns what it knows of them.
+    /// It doesn't look for a session. With `opening`, it first logs that entry, which opens one.
+    ///
+    /// `last_reply` names a call whose reply the client has received. If the log has lost that call, this
+    /// fails with `HistoryLost`.
     async fn start(
         &self,
         since: Option<Sequence>,
@@ -133,7 +147,8 @@ impl<D: Declaration> Registration<D> {
         resume: Resume,
         caller: Option<&Caller>,
     ) -> Result<Start<D::Reply>, CallError> {
-        // The first round only looks for a session. If there is none, the next round logs `opening`.
+        // The first round only looks for a session. If there is none, the next round logs `opening`, waits
+        // until that entry is processed, and so finds the new session.
         let mut opening = None;
         loop {
             let start = self.start(since, last_reply, opening).await?;
@@ -150,8 +165,9 @@ impl<D: Declaration> Registration<D> {
         }
     }
 
-    /// Registers this connection with the gate or, with `opening`, logs that entry to open a session. Then
-    /// waits until the service has processed the whole log, and so all earlier calls of the client.
+    /// Without `opening`, registers this connection with the gate, which closes the client's earlier
+    /// connection. With `opening`, logs that entry to open a session. Then waits until the service has
+    /// processed the whole log, and so all earlier calls of the client.
     ///
     /// Returns the receipt of the log's last entry, and what the service knows of the client's calls.
     async fn catch_up(
@@ -171,7 +187,8 @@ impl<D: Declaration> Registration<D> {
                 Err(error) => return Err(shared.explain(error)),
             }
         };
-        // The collector fulfils the promise, so make it run.
+        // The collector fulfils the promise, but it runs only when the ring has a new slot. So send a marker,
+        // which is a slot without a log entry, in case the service is idle.
         shared.send_marker();
         Ok((previous, answer.await?))
     }
@@ -218,9 +235,11 @@ impl<D: Declaration> Connection<D> {
             Registration { shared: Arc::clone(shared), client, mailbox: Arc::new(Mailbox::new()) };
         let (ring_slots, max_event_bytes) = log_limits(shared)?;
         let run = if session.is_some() { shared.run() } else { None };
-        // The session must not expire while this waits for the service.
+        // The client has returned, so keep its session from expiring while this function waits for the
+        // service. That lasts until `_hold` is dropped.
         let _hold = run.and_then(|run| Hold::new(&run.ports.sessions, client));
-        // A build without sessions opens none, but still serves those that it has inherited.
+        // A build has a grace period only if it enables sessions. Without one, it opens no session. But a
+        // client may still resume a session that an earlier build has opened.
         let opens_sessions = shared.config.grace.is_some();
         let start = match session {
             Some(resume) if opens_sessions || resume.session.is_some() => {
@@ -229,12 +248,14 @@ impl<D: Declaration> Connection<D> {
             _ => registration.start(since, last_reply, None).await?,
         };
         let Start { resumed: Answer { sequence, value: resumed }, previous, attachment, ending } = start;
+        // An event in the log holds the caller's name and an envelope too, so they reduce the room for the
+        // input.
         let caller_bytes = caller.as_ref().map(Caller::as_str).map_or(0, str::len);
         Ok(Self {
             registration,
             resumed,
             sequence,
-            // Leave room for other clients.
+            // A client may fill at most half of the log's queue, to leave room for other clients.
             max_calls: (ring_slots / 2).clamp(1, MAX_CALLS),
             max_input_bytes: max_event_bytes.saturating_sub(ENVELOPE_BYTES + caller_bytes),
             next: 0,
@@ -276,13 +297,14 @@ impl<D: Declaration> Connection<D> {
         self.attachment.as_ref().map(Attachment::fate)
     }
 
-    /// Notes that the client needs no more replies to its calls below this number. A session's messages wait
-    /// for the replies before them, and no longer wait for these.
+    /// Notes that the client needs no more replies to its calls below this number. A session's message is
+    /// held back until the replies to earlier calls are passed on. Acknowledged calls don't hold messages
+    /// back.
     pub fn acknowledge(&mut self, below: u64) {
         self.acknowledged = below;
     }
 
-    /// Drops the messages below this number.
+    /// Drops the session's messages below this number, because the client has received them.
     pub fn acknowledge_messages(&self, below: u64) {
         if let Some(attachment) = &self.attachment {
             attachment.acknowledge(below);
@@ -294,6 +316,7 @@ impl<D: Declaration> Connection<D> {
         if let Some(attachment) = &self.attachment {
             attachment.leave();
         }
+        // So far, the session is only marked. The supervisor logs the entry that closes it.
         self.registration.shared.signals.supervisor.wake();
     }
 
@@ -305,6 +328,7 @@ impl<D: Declaration> Connection<D> {
     #[inline]
     #[must_use]
     pub fn has_messages(&self, before: Option<Sequence>) -> bool {
+        // `next_sequence` is the sequence of the entry that has sent the session's next message.
         let end = before.unwrap_or(self.messages_end);
         self.attachment.as_ref().is_some_and(|attachment| attachment.next_sequence < end)
     }
@@ -326,6 +350,7 @@ impl<D: Declaration> Connection<D> {
     /// Returns the sequence of the last entry that the service has processed.
     #[must_use]
     pub fn processed(&self) -> Sequence {
+        // The gate returns the sequence after the last processed entry.
         self.registration.shared.gate.processed() - 1
     }
 
@@ -365,9 +390,10 @@ impl<D: Declaration> Connection<D> {
         number < self.resumed.next
     }
 
-    /// Remembers the input of a call that the client has repeated, because the call gets its stored reply
-    /// only if the log has the same input. Does nothing if no logged call has this number. The server must
-    /// call [`try_compare`](Self::try_compare) before it passes the call to `try_send`.
+    /// Remembers the input of a call that the client has resent, so that it can be compared with the log. The
+    /// call gets its stored reply only if the log has the same input. Does nothing if no logged call has this
+    /// number. The server must call [`try_compare`](Self::try_compare) before it passes the call to
+    /// `try_send`.
     pub fn expect_input(&mut self, number: u64, input: RepeatedInput) {
         if let Some(sequence) = self.resumed.sequence_of(number) {
             self.repeats.push(Repeat { number, sequence, input });
@@ -388,8 +414,9 @@ impl<D: Declaration> Connection<D> {
         Err(CallError::Busy)
     }
 
-    /// Records the mismatches that the last comparison has found, if one was started. Fails with `Busy` while
-    /// it is still running.
+    /// Collects the result of the comparison of resent calls with the log, if one was started. A call whose
+    /// input differs is recorded in `mismatches`, and later gets an error instead of the stored reply. Fails
+    /// with `Busy` while the comparison is still running.
     #[inline]
     fn finish_comparison(&mut self) -> Result<(), CallError> {
         let Some(comparison) = &self.comparison else { return Ok(()) };
@@ -399,8 +426,9 @@ impl<D: Declaration> Connection<D> {
         Ok(())
     }
 
-    /// Has another thread compare all expected inputs with the log, and then wake those who wait for a
-    /// change.
+    /// Starts to compare the inputs in `repeats` with the log, on another thread. When that thread is done,
+    /// it wakes all tasks that wait for `Service::changed`. The task of this connection is among them,
+    /// because `try_compare` returns `Busy` to it.
     fn start_comparison(&mut self) -> Result<(), CallError> {
         let shared = &self.registration.shared;
         let log = shared.log().ok_or(CallError::Closed)?;
@@ -431,9 +459,11 @@ impl<D: Declaration> Connection<D> {
         let first_new = first_unknown_to_service.clamp(first, end);
         if first_new < end {
             let new_inputs = inputs.skip((first_new - first) as usize);
-            // The calls from `first` on still need their replies, so don't log them as acknowledged.
+            // The acknowledged number is logged with the calls, and the service then drops the replies below
+            // it. The calls from `first` on still need their replies, so log at most `first`.
             self.log_new_calls(first_new, acknowledged.min(first), arrived, new_inputs)?;
         }
+        // `poll_replies` answers the retries from the stored replies in `resumed`.
         self.retries.extend(first..first_new);
         // Free the stored replies only if no retry still has to take its outcome from them.
         if self.retries.is_empty() {
@@ -461,7 +491,8 @@ impl<D: Declaration> Connection<D> {
         Err(CallError::Invalid { reason })
     }
 
-    /// Logs calls that the service doesn't have yet, with the numbers from `number` on.
+    /// Logs calls that the service doesn't have yet, with the numbers from `number` on. Fails if the client's
+    /// session had ended before it connected, because the connection then answers only retries.
     #[inline]
     fn log_new_calls<'a>(
         &mut self,
@@ -481,6 +512,7 @@ impl<D: Declaration> Connection<D> {
         let caller = self.caller.as_ref().map(Caller::as_str);
         let calls = NumberedCalls { mailbox, number, causation: &self.causation, caller, arrived };
         let admitted = shared.gate.admit_from_connection(calls, inputs, &mut self.previous);
+        // The gate reports `Closed` whenever it accepts no calls. `explain` replaces that with the reason.
         admitted.map_err(|error| shared.explain(error))
     }
 
@@ -495,9 +527,12 @@ impl<D: Declaration> Connection<D> {
         context: &mut Context<'_>,
         each: impl FnMut(u64, Outcome<D::Reply>),
     ) -> Poll<Result<(), CallError>> {
-        // The collector adds an entry's messages, then adds its reply, and then releases the messages. Read
-        // in the opposite order. Then no released message is found without its entry's reply, and no reply
-        // without the messages before it.
+        // For each entry, the collector stores the session's messages, puts the reply into the mailbox, and
+        // then *releases* the messages, which allows them to be sent. Read in the opposite order: how far the
+        // messages are released, then the mailbox, then the messages. This way, a released message is never
+        // seen before its entry's reply, and a reply never before the messages that precede it.
+        //
+        // The first two steps also register the task's waker. `take` moves the replies to `self.replies`.
         let released_end = self.attachment.as_ref().map(|attachment| attachment.released(context.waker()));
         let is_over = self.registration.mailbox.take(&mut self.replies, context);
         if let Some(released_end) = released_end {
@@ -511,14 +546,16 @@ impl<D: Declaration> Connection<D> {
         Poll::Ready(Ok(()))
     }
 
-    /// Updates what `has_messages` reports. The collector has released the messages of the entries below
-    /// `released_end`.
+    /// Updates the two values that `has_messages` compares: the sequence of the session's next message, and
+    /// `messages_end`, below which messages may be sent. The collector allows the messages of the entries
+    /// below `released_end` to be sent.
     #[inline]
     fn find_due_messages(&mut self, released_end: Sequence) {
         let Some(attachment) = &mut self.attachment else { return };
+        // This looks up the sequence of the next message, and consumes nothing.
         attachment.look_ahead();
-        // The client has yet to resend the calls that it has neither sent on this connection nor
-        // acknowledged. No message may overtake the stored reply of such a call.
+        // After a reconnect, the client may still resend its calls from `first_to_resend` on. No message may
+        // overtake the stored reply to such a call, so hold messages back from the first such reply on.
         let first_to_resend = self.next.max(self.acknowledged);
         self.messages_end = match self.resumed.first_sequence(first_to_resend) {
             Some(sequence_of_reply) => sequence_of_reply.min(released_end),
@@ -526,7 +563,8 @@ impl<D: Declaration> Connection<D> {
         };
     }
 
-    /// Passes the outcomes of the retries to `each`, and then the replies to the new calls.
+    /// Passes the outcomes of the retries to `each`, and then the replies to the new calls. A retry gets its
+    /// stored outcome, or an error if its input differs from the one in the log.
     #[inline]
     fn pass_outcomes(&mut self, mut each: impl FnMut(u64, Outcome<D::Reply>)) {
         for number in self.retries.drain(..) {

@@ -1,4 +1,13 @@
 //! The data that the stages of one run share with the service's own threads.
+//!
+//! A *run* is one start of the service's ring and stages, which begins with a recovery. The *supervisor* is
+//! the thread that starts and ends the runs, and that logs the entries for due timers. The stages may run in
+//! separate *stage processes*, while the *main process* has the log.
+//!
+//! A worker has two kinds of timers. A *plain* timer calls `on_timer`. A *scheduled call* carries an input,
+//! which the leader writes to the log when it is due. To collect those inputs, the leader sends a *marker*, a
+//! slot without a log entry, through the ring. Each worker answers with an *offer*, a list of its due calls.
+//! A *tick* is a log entry that only advances the time.
 
 use std::any::Any;
 use std::collections::VecDeque;
@@ -41,7 +50,8 @@ pub(crate) struct Port {
     pub(crate) desk: Desk,
     /// The worker's answer to the last marker that asked for scheduled calls.
     pub(crate) offer: Mutex<Option<Offer>>,
-    /// The timer of the worker's first scheduled call. It is written before the worker releases a slot.
+    /// Identifies the worker's first scheduled call: it is the timer's id mixed with the worker's seed,
+    /// because workers may use the same ids. It is written before the worker releases a slot.
     pub(crate) first_timer: Number,
     /// Set by a worker that gets a call before its stage has started.
     pub(crate) has_ignored_call: Flag,
@@ -64,8 +74,9 @@ impl Port {
         self.due().call <= until
     }
 
-    /// Whether the worker has listed its calls that are due by `until`, after it had handled the entries
-    /// below `next`.
+    /// Whether the worker's offer is up to date: it lists the calls that are due by `until`, and the worker
+    /// made it after handling all entries below `next`. An older offer may list a call that one of those
+    /// entries has cancelled.
     fn has_offered(&self, until: u64, next: Sequence) -> bool {
         lock(&self.offer).as_ref().is_some_and(|offer| offer.until == until && offer.next >= next)
     }
@@ -246,8 +257,8 @@ impl Ports {
         }
     }
 
-    /// Stores an identity, and sends it to any stage processes. Returns the index by which slots refer to
-    /// that identity in all processes.
+    /// Stores an identity, which names an entry's caller and session, and sends it to any stage processes.
+    /// Returns the index by which slots refer to that identity in all processes.
     pub(crate) fn add_identity(&self, identity: Identity) -> u64 {
         if let Some(peers) = self.peers.get() {
             peers.share(&identity);
@@ -265,7 +276,8 @@ impl Ports {
         port.expect("the declaration lists this worker")
     }
 
-    /// Stops the run. If several stages fail, the failure with the lowest sequence is reported.
+    /// Records why the run must end, and wakes the supervisor, which ends it. If several stages fail, the
+    /// failure with the lowest sequence is reported. An error without a sequence ranks last.
     #[cold]
     pub(crate) fn fail(&self, error: impl Into<RunError>) {
         let sequence_of =
@@ -284,8 +296,8 @@ impl Ports {
     }
 
     /// Returns the failure that has stopped the run, if there is one. Unlike [`error`](Self::error), it
-    /// returns `None` for a request for a new plan. It is for code that runs without a feeder or a
-    /// supervisor, and so gets no such request.
+    /// returns `None` for `RunError::Replan`, which asks the supervisor for another run. Use it in code that
+    /// runs the stages without a feeder or a supervisor, because `Replan` doesn't occur there.
     pub(crate) fn failure(&self) -> Option<Failure> {
         lock(&self.error).as_ref()?.failure().cloned()
     }
@@ -294,6 +306,8 @@ impl Ports {
     pub(crate) fn serve_queries(&self) {
         while !self.is_stopping.get() {
             for port in &self.workers {
+                // This runs the worker's queued queries, unless the worker is in a batch. In that case, the
+                // worker runs them itself after the batch.
                 port.desk.serve();
             }
             self.queries.wait(Duration::MAX);
@@ -308,7 +322,7 @@ impl Ports {
             known.count += warning.count;
             return;
         }
-        // A stage process sends its warnings to the main process instead.
+        // Only the main process prints warnings. A stage process sends its list to the main process.
         if !self.is_stage_process() {
             // Don't panic if stderr is closed.
             drop(writeln!(io::stderr(), "warning: {}", warning.reason));
@@ -316,17 +330,21 @@ impl Ports {
         warnings.push(warning);
     }
 
+    /// Returns the workers' total time in their batches, and the memory of the process. `CloneCost` estimates
+    /// from both whether the states have grown.
     pub(crate) fn usage(&self) -> Usage {
         let busy_nanos = self.workers.iter().map(|port| port.busy_nanos.get().unsigned_abs()).sum();
         Usage::now(Duration::from_nanos(busy_nanos))
     }
 
-    /// Sends a part of a snapshot. If the run has ended, the part is discarded.
+    /// Sends a part of a snapshot to the thread that writes snapshots. If the run has ended, the part is
+    /// discarded.
     pub(crate) fn contribute(&self, part: Part) {
         let _ = self.parts.send(part);
     }
 
-    /// Publishes the number of a worker's timers, and when the first ones are due.
+    /// Publishes the number of a worker's timers, and when the first ones are due. Wakes the supervisor if it
+    /// would sleep past them. `worker` is an index in `workers`.
     pub(crate) fn set_timers(&self, worker: usize, due: Due, count: usize) {
         let port = &self.workers[worker];
         // Relaxed: the count is only for the status.
@@ -344,7 +362,8 @@ impl Ports {
         }
     }
 
-    /// From now on, setting a timer that is due before this time wakes the supervisor.
+    /// Records until when the supervisor will sleep, and returns at once. From then on, setting a timer that
+    /// is due before this time wakes the supervisor.
     pub(crate) fn sleep_until(&self, time: u64) {
         // SeqCst: pairs with `set_timers`.
         self.sleeps_until.store(time, Ordering::SeqCst);
@@ -358,7 +377,8 @@ impl Ports {
     /// Returns the log entries for at most `max_calls` of the scheduled calls that are due by `until`.
     ///
     /// Each worker lists its due calls in an offer, and this function consumes the offers. It returns `None`
-    /// while a needed offer is missing or outdated, or if no call can be logged yet.
+    /// while a worker with due calls has no offer for `until`, or made it before handling all entries below
+    /// `next`. It also returns `None` if no call can be logged yet.
     pub(crate) fn take_due_calls(
         &self,
         until: u64,
@@ -369,6 +389,7 @@ impl Ports {
             return None;
         }
         let (calls, others_due_at) = self.take_offers(until);
+        // Timers must fire in order, so this leaves out the calls that are due after `others_due_at`.
         let entries = timers::entries(calls, others_due_at, until, max_calls);
         if entries.is_empty() { None } else { Some(entries) }
     }
@@ -385,7 +406,8 @@ impl Ports {
                     calls.extend(offer.calls);
                     offer.later
                 }
-                // The worker has no offer, or no call that is due.
+                // The worker has no offer, or has no due call, in which case any offer is discarded. So none
+                // of its calls is listed, not even the first.
                 _ => port.due().call,
             };
             others_due_at = others_due_at.min(first_unlisted_call_at);
@@ -393,9 +415,11 @@ impl Ports {
         (calls, others_due_at)
     }
 
-    /// Replaces a tentative call with a tick if the call no longer counts, and returns any other entry as it
-    /// is. A scheduled call is tentative if it was logged together with earlier calls, which may cancel it or
-    /// set an earlier timer.
+    /// Returns the entry that the stages must handle in place of `entry`. That is `entry` itself, unless it
+    /// is a void call, which becomes a tick.
+    ///
+    /// A scheduled call is *tentative* if it was logged together with earlier calls. It is *void* if one of
+    /// those calls has cancelled it, or has set an earlier timer.
     ///
     /// The stages must have handled every earlier entry, so that every replica decides the same.
     #[inline]
@@ -404,12 +428,13 @@ impl Ports {
         if self.is_first_timer(timer) {
             return entry;
         }
+        // The leader reads this count, and logs fewer scheduled calls at once after a void one.
         self.void_calls.set(self.void_calls.get() + 1);
         Entry::Tick
     }
 
-    /// Whether the scheduled call with this timer comes next: it is its worker's first call, and no timer of
-    /// any worker is due earlier.
+    /// Whether the scheduled call that `timer` identifies comes next: it is its worker's first call, and no
+    /// timer of any worker is due earlier.
     #[inline]
     fn is_first_timer(&self, timer: u64) -> bool {
         let earliest_due = self.due().first();

@@ -1,7 +1,9 @@
 //! Decides whether the stages may clone their states for a snapshot, or would pause calls for too long.
 //!
-//! The last clone tells how long the next one takes, unless the states have grown since. Their size is
-//! unknown, but growing takes both the time of a stage, and memory of the process.
+//! The alternative to a clone is a *replay*, which computes the states from the log while the stages go on.
+//!
+//! The last clone tells how long the next one takes, unless the states have grown since. Their current size
+//! is unknown. But states can only grow much if their stages spend time, and the process's memory grows.
 
 use std::fs;
 use std::time::Duration;
@@ -12,7 +14,8 @@ const MAX_PAUSE: Duration = Duration::from_millis(10);
 /// Cloning a map whose snapshot has this size takes about [`MAX_PAUSE`].
 const MAX_LOADED_BYTES: usize = 4 << 20;
 
-/// If the clone of a smaller state has taken long, its thread was only preempted.
+/// Below this size, the measured time of a clone is ignored. If such a clone was slow, its thread was only
+/// preempted.
 const MIN_SLOW_BYTES: usize = 64 << 10;
 
 /// Cloning this much memory takes about [`MAX_PAUSE`] if it is in large blocks.
@@ -34,6 +37,8 @@ impl Usage {
     }
 }
 
+/// Returns the process's resident anonymous memory, which includes the heap but no mapped files. Returns
+/// `None` on a system without Linux's `/proc`.
 fn resident_bytes() -> Option<u64> {
     let status = fs::read_to_string("/proc/self/status").ok()?;
     let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:"))?;
@@ -66,10 +71,14 @@ impl CloneCost {
         Self { bytes, usage, ..Self::default() }
     }
 
+    /// Records how long a worker's initial state took to clone. That serves as a hint while no snapshot's
+    /// clone gives an estimate.
     pub(crate) fn note_initial_clone(&mut self, time: Duration) {
         self.is_initial_clone_slow |= time > MAX_PAUSE;
     }
 
+    /// Records a snapshot whose states were cloned. A failed replay forces only one clone, so this allows
+    /// replays again.
     pub(crate) fn note_clone(&mut self, clone: Sizing, usage: Usage) {
         self.last_clone = Some(clone);
         self.bytes = clone.bytes;
@@ -77,6 +86,8 @@ impl CloneCost {
         self.has_replay_failed = false;
     }
 
+    /// Records a snapshot whose states were computed by a replay. That measures no clone, so `last_clone`
+    /// stays.
     pub(crate) fn note_replay(&mut self, bytes: usize, usage: Usage) {
         self.bytes = bytes;
         self.usage = usage;
@@ -98,8 +109,9 @@ impl CloneCost {
         if self.has_replay_failed || self.is_replay_forbidden {
             return false;
         }
-        // The states' current size is unknown, but they can only have grown much if the stages were busy, and
-        // the process has more memory.
+        // The states' current size is unknown. They can only have grown much since the last snapshot if two
+        // things hold: the stages were busy for longer than a clone may take, and the process has gained
+        // about as much memory as can be cloned in that time.
         let had_time_to_grow = now.busy > self.usage.busy + MAX_PAUSE;
         let has_more_memory = now.resident_bytes > self.usage.resident_bytes + MAX_GROWTH_BYTES;
         let may_have_grown = had_time_to_grow && has_more_memory;

@@ -11,6 +11,10 @@
 //! A cure loses nothing, so the replica keeps its vote, and it works between replicas that are all damaged.
 //! The last resort costs the vote until the replica has caught up. It therefore waits for an intact leader
 //! that has a majority without this replica, or for an operator. Nothing is erased.
+//!
+//! The *log* is Raft's log, and a *history* is the id of such a log. The *checkpoint* records how much of the
+//! log the stream's files include. A *gap* is a range of events that a journal has lost, and a *patch* fills
+//! it with events from peers, the *donors*. `unblock` runs a job on a thread that may block.
 
 use std::io;
 use std::ops::Range;
@@ -36,7 +40,8 @@ use crate::raft::transport::link::{decode_reply, unexpected};
 use crate::raft::transport::peers::Peer;
 use crate::replication::repair::{self, Part};
 
-/// Another replica needs about a second to write what it has applied.
+/// How long to wait before a more disruptive step: the last resort, or reopening a leader. Another replica
+/// needs about a second to write what it has applied, and only then can it supply that data.
 const PATIENCE: Duration = Duration::from_secs(3);
 
 const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
@@ -78,7 +83,8 @@ impl Attempts<'_> {
     /// Waits until the next attempt is due.
     async fn wait(&mut self) {
         sleep(self.backoff.next_delay()).await;
-        // Give a leader time to hand over first, which interrupts its clients less than a reopening.
+        // If this replica leads, give it up to `PATIENCE` to hand the leadership over. The repair reopens the
+        // replica, which would interrupt a leader's clients more than a handover does.
         while self.replica.leading().is_some() && self.started.elapsed() < PATIENCE {
             sleep(self.backoff.next_delay()).await;
         }
@@ -92,7 +98,8 @@ pub(crate) struct Healer {
 }
 
 impl Healer {
-    /// Repairs the closed replica, and returns what was done, if anything was needed.
+    /// Repairs the closed replica. Returns a log message that says what was done, or `None` if nothing was
+    /// needed. Fails if no repair is possible now.
     pub(crate) async fn heal(&self, case: &Case) -> io::Result<Option<String>> {
         let diagnosis = self.diagnose(case).await?;
         let Some(cure) = self.find_cure(case, &diagnosis).await else {
@@ -102,7 +109,8 @@ impl Healer {
             Cure::Nothing => return Ok(None),
             Cure::Cut(gap) => {
                 let start = gap.events().start;
-                // A cut is a patch that fills in no events, and so needs no donors.
+                // A cut removes everything from the gap on, and Raft's log then brings those events back. So
+                // it is a patch whose gap reaches the journal's end, and which fills in no events.
                 self.patch(&diagnosis, gap.extended_to_end(), start, &[]).await?;
                 format!("gets the events from {start} on again; it keeps the old ones as *.cut")
             }
@@ -119,8 +127,8 @@ impl Healer {
         Ok(Some(format!("{} was damaged, so this replica {done}", case.damage.path.display())))
     }
 
-    /// Waits, while a damaged replica is open, until a repair is possible. Then has the replica closed and
-    /// opened again, which carries out the repair.
+    /// Waits, while a damaged replica is open, until a repair is possible. Then orders the replica to close
+    /// and open again. The repair happens in between, while the replica is closed.
     pub(crate) async fn await_cure(self, case: Case, replica: Arc<Replica>) {
         let mut attempts = Attempts { replica: &replica, backoff: SEARCH_BACKOFF, started: Instant::now() };
         // There is no diagnosis if the checkpoint is gone. Reopen at once then, to get a new checkpoint.
@@ -129,7 +137,7 @@ impl Healer {
                 attempts.wait().await;
             }
         }
-        // The order needn't name the repair, because the opening calls `heal`.
+        // The order names no repair, because `heal` runs before the replica opens, and finds the cure again.
         replica.order(Order::Reopen(Repair::Nothing));
     }
 
@@ -159,8 +167,9 @@ impl Healer {
         if let Some(cure) = self.find_lossless_cure(case, diagnosis, need).await {
             return Some(cure);
         }
-        // Another replica may soon have written the missing data, so wait a little before giving it up. A
-        // blank replica has applied nothing, and so needn't wait.
+        // No lossless cure is possible now. But a peer may soon write the missing data to its files, and can
+        // then supply it, so wait a little before the last resort. Don't wait if the checkpoint is blank: the
+        // replica has then applied no entry, and has no events from an earlier history.
         let is_worth_waiting = is_curable && !diagnosis.checkpoint.is_blank();
         if is_worth_waiting && case.since.elapsed() < PATIENCE {
             return None;
@@ -176,12 +185,13 @@ impl Healer {
     /// Returns the repair that meets `need` and loses nothing, if it is possible now.
     async fn find_lossless_cure(&self, case: &Case, diagnosis: &Diagnosis, need: Need) -> Option<Cure> {
         match need {
-            // Doing nothing is no cure for a stream that doesn't open.
+            // The diagnosis has found no gap. That settles the case only if the stream opens.
             Need::Nothing => case.opens.then_some(Cure::Nothing),
             Need::Cut => known_gap(diagnosis).map(Cure::Cut),
             Need::Patch(end) => self.find_patch(diagnosis, end).await,
             Need::Files(name) => match self.fetch_files(&diagnosis.checkpoint, &name).await {
                 Some(files) => Some(Cure::Files(name, files)),
+                // No peer has sent the consumer's files. But they need no repair if only a read had failed.
                 None => self.is_readable_again(case, name).await.then_some(Cure::Nothing),
             },
             Need::LastResort => None,
@@ -192,6 +202,7 @@ impl Healer {
     async fn find_patch(&self, diagnosis: &Diagnosis, end: Sequence) -> Option<Cure> {
         let gap = known_gap(diagnosis)?;
         let missing = gap.events().start..end;
+        // A gap may lack no events. The file must still be patched, but that needs no donors.
         let donors =
             if missing.is_empty() { Vec::new() } else { self.find_donors(diagnosis, missing).await? };
         Some(Cure::Patch { gap, end, donors })
@@ -200,9 +211,11 @@ impl Healer {
     /// Returns `Cure::GiveUp`, which drops the damaged data, if that is allowed now.
     async fn find_last_resort(&self, case: &Case, diagnosis: &Diagnosis) -> Option<Cure> {
         let Diagnosis { part, checkpoint, .. } = diagnosis;
+        // Ask the other replicas for their state, without making them search for a leader.
         let prompts_leader_search = false;
         let others = self.endpoint.survey(&self.site.key, checkpoint.history, prompts_leader_search).await;
-        // It is allowed if the replica is new, or if the others can do without it.
+        // It is allowed if the replica is new, and so has applied nothing. It is also allowed if the others
+        // can do without its vote: they have a leader that is ready, and a majority of its voters.
         if checkpoint.is_blank() || is_dispensable(checkpoint.lineage(), &others) {
             return Some(Cure::GiveUp { is_recovery: false });
         }
@@ -210,16 +223,17 @@ impl Healer {
         if !self.site.may_give_up() {
             return None;
         }
-        // Even then, an open journal is kept: it still serves the events after its gap, which giving up would
-        // remove.
+        // Even with that permission, keep a damaged journal of events if the stream still opens. It serves
+        // the events after its gap, and giving up would remove those.
         if case.opens && *part == Part::Events {
             return None;
         }
         Some(Cure::GiveUp { is_recovery: true })
     }
 
-    /// Asks a peer for data that this damaged replica needs. The request names this replica's history, so it
-    /// fails if the checkpoint has none.
+    /// Asks a peer for data that this damaged replica needs. The request names this replica's history,
+    /// because only a peer with the same history may supply the data. Fails if the checkpoint knows no
+    /// history.
     async fn ask(&self, peer: &Peer, checkpoint: &Checkpoint, wanted: Wanted) -> io::Result<Reply> {
         let history = checkpoint.lineage().ok_or_else(unexpected)?;
         let request = Request::Salvage(self.site.key.clone(), history, wanted);
@@ -254,8 +268,9 @@ impl Healer {
         None
     }
 
-    /// Fetches a consumer's files from the first peer whose copy covers every entry in this checkpoint.
-    /// Returns `None` if no peer sends them, or if the checkpoint covers no entry.
+    /// Fetches a consumer's files from the first peer that isn't behind this replica: it must have applied
+    /// the last log entry that `checkpoint` has as applied. Returns `None` if no peer sends the files, or if
+    /// this replica has applied no entry.
     async fn fetch_files(&self, checkpoint: &Checkpoint, consumer: &str) -> Option<ConsumerFiles> {
         let wanted = Wanted::Consumer(consumer.to_owned(), checkpoint.applied.last?);
         for peer in self.endpoint.peers.all() {
@@ -274,8 +289,9 @@ impl Healer {
         self.site.unblock(move |site| ConsumerFiles::read(&site.directory, &consumer).is_ok()).await
     }
 
-    /// Returns the peers to ask for the `missing` events, provided that one of them has the first of these
-    /// events, and one has the last.
+    /// Returns the peers to ask for the `missing` events. Returns `None` unless some peer has the first of
+    /// these events, and some peer has the last. The list may include peers that have none of them, because
+    /// `patch` tries each peer in turn.
     async fn find_donors(&self, diagnosis: &Diagnosis, missing: Range<Sequence>) -> Option<Vec<Arc<Peer>>> {
         let Range { start, end } = missing;
         let mut donors = Vec::new();
@@ -303,6 +319,7 @@ impl Healer {
         is_same_letter(&own, &theirs, number)
     }
 
+    /// Returns the directory of the damaged journal: that of the events, or that of the dead letters.
     fn journal(&self, diagnosis: &Diagnosis) -> PathBuf {
         diagnosis.part.journal(&self.site.directory).expect("only a journal has a gap")
     }
@@ -321,7 +338,8 @@ impl Healer {
         let mut patch = self.site.unblock(move |_| repair::begin_patch(&journal, gap)).await?;
         while patch.next_sequence() < end {
             let fetched = self.fetch_from_any(peers, diagnosis, patch.next_sequence()).await;
-            // Without a batch, `add_events` fails and names the missing event.
+            // If no peer has the next event, go on with an empty batch. `add_events` then fails with an error
+            // that names the missing event.
             let batch = fetched.unwrap_or_default();
             // The blocking job takes the patch, and hands it back.
             let add = move |_: &Site| repair::add_events(&mut patch, &batch, end).map(|()| patch);

@@ -8,7 +8,8 @@ use crate::idempotency::IdempotencyKey;
 use crate::stream::StreamCore;
 use crate::{Message, PublishError};
 
-/// Encodes the events of one call into a publisher's buffers.
+/// Encodes the events of one publish call into a publisher's buffers. `stored` gets the encoded events, one
+/// after another, and `ends` gets the offset at which each of them ends.
 pub(super) struct Encoder<'a> {
     stored: &'a mut Vec<u8>,
     ends: &'a mut Vec<usize>,
@@ -29,11 +30,13 @@ impl<'a> Encoder<'a> {
         stored.clear();
         ends.clear();
         let now = nanos(SystemTime::now());
+        // `admit` is the check of replication. It also returns the maximum size of an event.
         let max_bytes = core.admit()?;
         Ok(Self { stored, ends, now, max_bytes })
     }
 
-    /// Encodes the messages that aren't duplicates, and records their ids in `ids`.
+    /// Encodes the messages that aren't duplicates, and records their ids in `ids`. A message is a duplicate
+    /// if the stream knows its id, or an earlier one of these messages has that id.
     #[inline]
     pub(super) fn encode_new<'i, 'm: 'i>(
         self,
@@ -47,10 +50,13 @@ impl<'a> Encoder<'a> {
                 if !is_new {
                     continue;
                 }
-                // An event with an idempotency key stores a `Mark` in its version field. This message has an
-                // id too, so remove a version that would be mistaken for a mark.
+                // An event with an idempotency key has an id, and a reserved value, a `Mark`, as its version.
+                // This message has an id but no such key. If its version happens to be a reserved value,
+                // remove the version, so that the event isn't mistaken for one with a key.
                 message = message.without_mark();
             }
+            // A timer is a message that is published when it is due. It grows when it fires, and must then
+            // still fit into a segment, so its limit may be lower.
             let is_timer = message.due.is_some();
             let limit = if is_timer { max_bytes.min(ids.core.max_timer_bytes()) } else { max_bytes };
             ends.push(append(&message, now, limit, stored)?);
@@ -58,8 +64,10 @@ impl<'a> Encoder<'a> {
         Ok(())
     }
 
-    /// Encodes the messages, each with the id and the version that the idempotency key gives it. `events` is
-    /// the number of messages.
+    /// Encodes the messages of a call with an idempotency key. Each event's id is derived from the key and
+    /// the event's index, as in `KEY`, `KEY/1`, `KEY/2`. Its version holds a `Mark`, a few bits that say, for
+    /// example, whether another event follows. Both replace the message's own values. `events` is the number
+    /// of messages.
     #[inline]
     pub(super) fn encode_with_key<'m>(
         self,
@@ -79,7 +87,8 @@ impl<'a> Encoder<'a> {
     }
 }
 
-/// Appends an encoded event, and returns where it ends.
+/// Encodes an event at the end of `stored`, and returns the offset at which it ends. Fails if the event is
+/// larger than `max_bytes`. Its bytes then stay in `stored`.
 #[inline(always)]
 pub(super) fn append(
     message: &Message<'_>,

@@ -178,6 +178,7 @@ pub(in crate::http) async fn resume_channel(
 /// Runs an operator's action, and responds with the service's status afterwards.
 async fn operate(app: &App, pipeline: &str, action: Action) -> Result<Response, ApiError> {
     let service = service_of(&*find(app, pipeline)?)?;
+    // An action is displayed in the past tense, as in "took a snapshot", for the log line below.
     let done = action.to_string();
     let is_snapshot = matches!(action, Action::Snapshot);
     run_action(app, &service, action).await?;
@@ -195,7 +196,8 @@ async fn run_action(app: &App, service: &Arc<ServiceHost>, action: Action) -> Re
         (Action::AcceptDivergence(sequence), Some(cluster)) => cluster.accept_divergence(&host, sequence),
         (action, _) => host.backend.operate(action),
     };
-    // An action has no route of its own, so describe its errors like those of a query.
+    // `failure` turns a service's error into a response, and needs the route of a call or a query for that.
+    // An action is neither, so its errors are described like those of a query.
     blocking(run).await?.map_err(|error| match error {
         Error::Unavailable(error) => failure(service, Route::Query(None), error.into()),
         Error::Failed(error) => failure(service, Route::Query(None), CallError::Failed(error).into()),
@@ -203,16 +205,18 @@ async fn run_action(app: &App, service: &Arc<ServiceHost>, action: Action) -> Re
     })
 }
 
-/// Returns the service's status once it shows whether an action has worked, or else after `RECOVERY_TIMEOUT`
-/// or when the server stops.
+/// Returns the service's status after an operator's action. Actions such as a skip start a recovery, so this
+/// waits until the service is no longer recovering, and the status shows whether the action has worked. After
+/// `RECOVERY_TIMEOUT`, or when the server stops, it returns the status as it is.
 async fn status_after_recovery(app: &App, service: &ServiceHost, is_snapshot: bool) -> ServiceStatus {
     let deadline = Instant::now() + RECOVERY_TIMEOUT;
     loop {
+        // Listen before reading the status, so that no change in between is missed.
         let changed = service.backend.changed();
         let status = service.backend.status();
         let shown = service.describe(&status);
-        // A handover closes the log, which the status shows as a failure. After a snapshot, that would look
-        // as if the snapshot had failed, so keep waiting.
+        // A handover of the leadership closes the log for a moment, which the status shows as a failure. In
+        // the response to a snapshot, that would look as if the snapshot had failed, so keep waiting.
         let hides_success = is_snapshot && service.is_in_handover(&status);
         if shown.phase != ServicePhase::Recovering && !hides_success {
             return shown;

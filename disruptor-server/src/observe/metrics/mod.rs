@@ -1,4 +1,8 @@
 //! The metrics, in the text format 0.0.4 of Prometheus.
+//!
+//! A *source* is anything that the server monitors: a served pipeline, a declared pipeline or an engine with
+//! agents. A *sample* is a source's state at one moment. The tables, such as `PIPELINES`, list metrics: each
+//! row has a name, a help text, and a function that reads the value.
 
 mod services;
 mod tables;
@@ -71,6 +75,7 @@ impl Observer {
     fn scrape(&self, http: Option<HttpMetrics>, is_wanted: &dyn Fn(&str) -> bool) -> String {
         let replicas = self.wanted_replicas(is_wanted);
         let alerts = self.wanted_alerts(is_wanted, http.is_some());
+        // `samples` shows a pipeline as unavailable if it has an outage, which means that it takes no events.
         let samples = self.samples(&self.outages(), is_wanted);
         let disk = lock(&self.disk).clone();
         let mut scrubs = self.scrubs.records();
@@ -83,6 +88,7 @@ impl Observer {
         text
     }
 
+    /// Returns this server's replica of each wanted pipeline. Without a cluster, there are none.
     fn wanted_replicas(&self, is_wanted: &dyn Fn(&str) -> bool) -> Vec<Replica> {
         let Some(cluster) = &self.cluster else { return Vec::new() };
         let mut replicas = Vec::new();
@@ -94,6 +100,8 @@ impl Observer {
         replicas
     }
 
+    /// Returns the wanted alerts among those that the last evaluation has stored. A scrape evaluates none
+    /// itself.
     fn wanted_alerts(&self, is_wanted: &dyn Fn(&str) -> bool, includes_server: bool) -> Vec<Alert> {
         let any_pipeline = None;
         let mut alerts = self.last_alerts(any_pipeline);
@@ -117,6 +125,7 @@ impl Collector for Scrape {
 }
 
 impl Scrape {
+    /// Writes the metrics of the replicas, unless there is no replica, and those of the scrubs.
     fn encode_storage(&self, out: &mut DescriptorEncoder<'_>) -> fmt::Result {
         if !self.replicas.is_empty() {
             for Metric { name, help, read } in REPLICAS {
@@ -130,6 +139,8 @@ impl Scrape {
         Ok(())
     }
 
+    /// Writes the number of active alerts for each combination of pipeline, stage, kind and level. An alert
+    /// without a pipeline or a stage gets an empty value for that label.
     fn encode_alerts(&self, out: &mut DescriptorEncoder<'_>) -> fmt::Result {
         let mut counts = BTreeMap::<Labels, u64>::new();
         for Alert { level, kind, pipeline, stage, .. } in &self.alerts {
@@ -224,6 +235,7 @@ impl Scrape {
     }
 
     fn encode_idleness(&self, out: &mut DescriptorEncoder<'_>) -> fmt::Result {
+        // Only a served pipeline can be idle, and that is known only while it is open.
         let served = self.samples.iter().filter(|it| it.status.source.is_served() && !it.is_closed);
         let idle = served.map(|it| (labels(&it.status.name, []), u64::from(it.is_idle)));
         family(out, "pipeline_idle", "1 while the pipeline has released its threads", idle)
@@ -293,6 +305,7 @@ impl Scrape {
     }
 }
 
+/// Writes each stage's number of events by outcome. Stages that don't count outcomes are left out.
 fn encode_outcomes(stages: &[Stage<'_>], out: &mut DescriptorEncoder<'_>) -> fmt::Result {
     let counted = stages.iter().filter(|it| it.has_counts);
     let outcomes = counted.flat_map(|Stage { labels, status, .. }| {
@@ -327,6 +340,7 @@ fn encode_latencies(stages: &[Stage<'_>], out: &mut DescriptorEncoder<'_>) -> fm
     Ok(())
 }
 
+/// Returns the label `pipeline`, followed by the labels in `more`.
 fn labels<const N: usize>(pipeline: &str, more: [(&'static str, &str); N]) -> Labels {
     [("pipeline", pipeline)].into_iter().chain(more).map(|(name, value)| (name, value.to_owned())).collect()
 }

@@ -1,8 +1,10 @@
 //! Recognises a retry whose bytes differ from those of the first call.
 //!
+//! The *id* of a call is its idempotency key, and the *first call* is the one that the log has under that id.
 //! The log compares only bytes. But a `HashMap` is encoded in another order each time, and a new build may
-//! encode or parse the same request differently. So if an id is known with other bytes, the caller waits for
-//! that call's reply like any retry, and gets it only if the call's entry [matches](Claim::matches).
+//! encode or parse the same request differently. So a call with a known id and other bytes only *claims* to
+//! be a retry. Its caller waits for the first call's reply like any retry, and gets that reply only if the
+//! first call's entry [matches](Claim::matches).
 //!
 //! | module | contents |
 //! |---|---|
@@ -60,8 +62,10 @@ impl Claim {
         if let Some(hash) = first_body_hash {
             return body::has_hash(own_body, hash);
         }
-        // An earlier release stored no hash. `matches` can still compare the inputs if this one is valid.
-        // Otherwise, use the first call's input as its body, because the two are often the same JSON.
+        // The first call has no hash, for example because an earlier release logged it. If this call's input
+        // is valid, return false, because `matches` then compares the inputs. If it isn't, only the body can
+        // be compared. Use the first call's input in place of its body, because the two are often the same
+        // JSON.
         self.input.is_err() && body::has_hash(own_body, Body::json(first_input).hash())
     }
 
@@ -94,6 +98,7 @@ impl Claim {
         if self.matches(entry.payload(), entry.version()) {
             return Ok(());
         }
+        // This call is no retry. Report the reused id, unless the call has no valid input anyway.
         match &self.input {
             Ok(_) => Err(CallError::IdReused { sequence }),
             Err(reason) => Err(CallError::Invalid { reason: reason.clone() }),
@@ -117,8 +122,8 @@ pub(crate) struct Doubt {
 }
 
 impl Doubt {
-    /// Verifies the claim on the reader's thread, because reading the log would block the task. The first
-    /// call must have an outcome already.
+    /// Verifies the claim on the thread that reads the log for async callers, because reading it here would
+    /// block the task. The first call must have an outcome already.
     async fn verify_in_background(self: Box<Self>) -> Result<(), CallError> {
         let (promise, verification) = promise(self.deadline);
         let doubt = Arc::<Self>::from(self);
@@ -130,6 +135,7 @@ impl Doubt {
             // The first call has an outcome, so its entry is committed, and `verify` needn't wait.
             let verified = doubt.claim.verify(&doubt.log, Duration::ZERO);
             drop(doubt);
+            // A promise is made for replies, so it needs an `Answer`. Here only success or failure matters.
             let unused_sequence = -1;
             promise.complete(verified.map(|()| Answer::new(unused_sequence, ())));
         });
@@ -139,7 +145,8 @@ impl Doubt {
 }
 
 impl<R> Sent<R> {
-    /// Returns the pending reply. If the call claims to be a retry, this thread first verifies that claim.
+    /// Returns the pending reply. If the call claims to be a retry, this first verifies the claim, and blocks
+    /// until the first call's entry is committed or the deadline has passed.
     #[inline]
     pub(crate) fn verified(self) -> Result<Pending<R>, CallError> {
         if let Some(doubt) = self.doubt {
@@ -156,8 +163,9 @@ impl<R> Sent<R> {
     pub(crate) async fn answer(self) -> Result<Answer<R>, CallError> {
         let outcome = self.pending.await;
         let Some(doubt) = self.doubt else { return outcome };
-        // These outcomes are those of the first call with this id. The caller may see them only if this call
-        // really repeats that call.
+        // A reply, `Skipped` and `ReplyUnavailable` tell what became of the first call with this id. The
+        // caller may see them only if this call really repeats that call. Other errors, such as a timeout,
+        // are returned without that check.
         let is_from_first_call =
             matches!(outcome, Ok(_) | Err(CallError::Skipped { .. } | CallError::ReplyUnavailable { .. }));
         if is_from_first_call {
