@@ -1,4 +1,8 @@
 //! A node's part in a cluster, on Raft or on NATS.
+//!
+//! The *list of pipelines* is the cluster's shared record of its replicated pipelines. A *slot* is one name's
+//! entry in that list, and a *listing* describes the pipeline with that name. On NATS, a pipeline's *log* is
+//! the JetStream stream that carries its events to the replicas.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -66,6 +70,7 @@ impl Cluster {
         if let Backend::Nats(nats) = &self.0 { Some(nats) } else { None }
     }
 
+    /// Returns the Raft backend, and fails on NATS. `action` completes "cannot …" in the error.
     fn raft(&self, action: &'static str) -> Result<&Embedded, Error> {
         let Backend::Raft(raft) = &self.0 else {
             let remedy = "move the cluster to Raft with `disruptor cluster migrate`";
@@ -83,7 +88,8 @@ impl Cluster {
         }
     }
 
-    /// Waits briefly until the list of pipelines can be reached. `action` completes "cannot …" in the error.
+    /// Waits briefly until the list of pipelines can be reached. On Raft, this also brings this node's copy
+    /// of the list up to date. `action` completes "cannot …" in the error.
     ///
     /// # Errors
     /// Returns [`Error::Unavailable`] if too few nodes respond. On NATS, returns [`Error::Refused`] if the
@@ -95,7 +101,7 @@ impl Cluster {
         }
     }
 
-    /// Reads the whole list of pipelines, or only the slot of one name.
+    /// Reads the whole list of pipelines, or just the entry for the name in `only`.
     ///
     /// # Errors
     /// Fails like [`wait_for_connection`](Self::wait_for_connection), or with [`Error::NoRoom`].
@@ -106,8 +112,8 @@ impl Cluster {
         }
     }
 
-    /// Stores `listing` under `name`, whose entry in the list was read as `slot`. Returns false, and does
-    /// nothing, if that entry has changed since.
+    /// Stores `listing` under `name` in the list of pipelines, as a compare-and-swap. `slot` is the name's
+    /// entry as the caller has read it. Returns false, and does nothing, if that entry has changed since.
     ///
     /// # Errors
     /// As [`list`](Self::list). After an error, the listing may still have been stored.
@@ -129,7 +135,7 @@ impl Cluster {
         }
     }
 
-    /// Waits up to `limit` for any node to change the declared pipelines. Returns whether they changed.
+    /// Waits up to `limit` for any node to change the list of pipelines. Returns whether it has changed.
     pub fn wait_for_declarations(&self, limit: Duration) -> bool {
         match &self.0 {
             Backend::Raft(raft) => raft.wait_for_list(limit),
@@ -154,9 +160,11 @@ impl Cluster {
         self.nats().map_or(Ok(()), |nats| nats.remove_log(pipeline, id))
     }
 
-    /// On Raft, returns warnings about the peers. On NATS, adds missing replicas to the list and to these
-    /// pipelines' logs, raises a log's size limit if it is too low, and returns warnings about the problems
-    /// that remain.
+    /// Returns warnings for the operator. On Raft, they concern the peers, and `pipelines` is ignored.
+    ///
+    /// On NATS, this first repairs the JetStream streams that hold the list of pipelines and the logs of
+    /// `pipelines`, which are names with ids. It adds missing replicas, and raises a log's size limit if it
+    /// is too low. The warnings describe the problems that remain.
     pub fn check_streams(&self, pipelines: &[(String, u64)]) -> Vec<String> {
         match &self.0 {
             Backend::Raft(raft) => raft.warnings(),
@@ -215,6 +223,7 @@ impl Cluster {
     /// Returns the size that a request or a response should not exceed.
     #[must_use]
     pub fn max_request_bytes(&self) -> usize {
+        // NATS has its own limit for messages. On Raft, the size is 1 MiB.
         self.nats().map_or(1 << 20, Nats::max_request_bytes)
     }
 
@@ -245,9 +254,9 @@ impl Cluster {
         self.raft("confirm the leader")?.confirm_lead(&Key::new(name, id))
     }
 
-    /// On NATS, returns the epoch of the last record in a stream's log. A leader with an earlier
-    /// [epoch](crate::replication::Status::epoch) has been replaced. Returns `None` on Raft, and for a log
-    /// that has lost its records.
+    /// On NATS, returns the epoch of the last record in a stream's log. Each new leader begins a higher
+    /// [epoch](crate::replication::Status::epoch), so a leader with a lower one has been replaced. Returns
+    /// `None` on Raft, and for a log that has lost its records.
     ///
     /// # Errors
     /// Returns [`Error::Nats`] if JetStream doesn't respond, and [`Error::Deleted`] for a deleted stream.
@@ -259,8 +268,9 @@ impl Cluster {
 
     /// Like [`recover_without`](Self::recover_without), but finds the lost nodes itself.
     ///
-    /// A node counts as lost if it is still absent 10 s after this node last lost a connection, or else after
-    /// this node started. The call waits until then, or until no node is absent.
+    /// The call first waits until no node is absent, or until 10 s have passed since this node last lost a
+    /// connection. If it never lost one, the 10 s count from its start. The nodes that are still absent then
+    /// count as lost.
     ///
     /// # Errors
     /// As [`recover_without`](Self::recover_without).
@@ -312,8 +322,9 @@ impl Cluster {
     /// On Raft, begins a check of this node's replica of the list of pipelines. The replica repairs itself if
     /// the check finds damage.
     ///
-    /// The files beside the list's stream are checked in the background. To check the stream itself, the
-    /// caller must run the returned `Scrub`. Returns `None` on NATS, or while the replica is closed.
+    /// The list is stored in a stream. The replica's other files are checked in the background, but to check
+    /// that stream, the caller must run the returned `Scrub`. Returns `None` on NATS, or while the replica is
+    /// closed.
     #[must_use]
     pub fn scrub_list(&self) -> Option<disruptor_engine::Scrub> {
         if let Backend::Raft(raft) = &self.0 { raft.scrub_list() } else { None }
@@ -328,8 +339,9 @@ impl Cluster {
         if let Backend::Raft(raft) = &self.0 { raft.check_leave() } else { Ok(()) }
     }
 
-    /// Like [`check_leave`](Self::check_leave), but safe even if other nodes leave at the same time. After
-    /// this call succeeds, their checks assume that this node is gone.
+    /// Like [`check_leave`](Self::check_leave), but safe even if other nodes leave at the same time. Once
+    /// this call has succeeded, the other nodes count this one as gone when they check whether they may
+    /// leave.
     ///
     /// # Errors
     /// As [`check_leave`](Self::check_leave). The node then stays.
@@ -362,6 +374,8 @@ impl Replication {
         consistency: Consistency,
         host: impl Host,
     ) -> Result<Self, Error> {
+        // Raft ignores `consistency`, because it always commits by a majority. On NATS, the replica's thread
+        // gets a clone of `cluster`, which keeps the connection alive until the replica's files are closed.
         let started = match &cluster.0 {
             Backend::Raft(raft) => raft.replicate(Key::new(name, id), directory, options, Box::new(host)),
             Backend::Nats(nats) => {
@@ -375,6 +389,7 @@ impl Replication {
                 nats::replicate(nats, Arc::<Cluster>::clone(cluster), replica, Box::new(host))?
             }
         };
+        // The handle keeps the cluster alive, because the cluster owns the runtime that the handle uses.
         Ok(started.keeping(Arc::<Cluster>::clone(cluster)))
     }
 }

@@ -110,6 +110,7 @@ pub enum Error {
 }
 
 impl Error {
+    /// Returns a closure for `map_err`. `action` is the verb in the message "cannot ACTION PATH".
     pub(crate) fn io(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
         move |error| Self::Io { action, path: path.to_owned(), error }
     }

@@ -64,7 +64,7 @@ impl Reservation {
             }
             has_room
         });
-        // An unlimited budget grants everything.
+        // `change` returns `None` for an unlimited budget, which grants everything.
         let is_granted = granted.unwrap_or(true);
         if is_granted {
             self.bytes = bytes;
@@ -80,13 +80,16 @@ impl Reservation {
             return true;
         }
         let started = Instant::now();
+        // Poll the future of `resize_async` on this thread. It queues the request, and the waker unparks the
+        // thread when the budget grants it.
         let waker = Waker::from(Arc::new(Unpark(thread::current())));
         let mut growth = Growth { reservation: self, bytes, ticket: None };
         while Pin::new(&mut growth).poll(&mut Context::from_waker(&waker)).is_pending() {
             let Some(left) = timeout.checked_sub(started.elapsed()) else { break };
             thread::park_timeout(left);
         }
-        // Dropping the request cancels it, or takes the new size if that was granted at the last moment.
+        // Dropping `growth` cancels the request. If it was granted after the last poll, the drop sets
+        // `self.bytes` to the new size instead.
         drop(growth);
         self.bytes == bytes
     }
@@ -113,8 +116,8 @@ struct Growth<'a> {
 }
 
 impl Growth<'_> {
-    /// Asks the budget for the new size. Returns `None` once that is granted. Until then, it returns this
-    /// request's ticket in the queue, and the grant will wake `waker`.
+    /// Asks the budget for the new size, or checks on an earlier request. Returns `None` if the size is
+    /// granted. Otherwise returns the request's ticket in the queue, and the grant will wake `waker`.
     fn ask_budget(&self, waker: &Waker) -> Option<u64> {
         let resize = self.reservation.change_to(self.bytes);
         let budget = &self.reservation.account.budget;
@@ -122,6 +125,7 @@ impl Growth<'_> {
             // This is the first request. An unlimited budget has no accounting, and grants it at once.
             return budget.change(|accounting| accounting.grant_or_queue(resize, waker)).flatten();
         };
+        // The budget removes a ticket from the queue when it grants the request.
         let is_queued = budget.change(|accounting| accounting.is_queued(resize.purpose, ticket, waker));
         if is_queued == Some(true) { Some(ticket) } else { None }
     }
@@ -141,7 +145,8 @@ impl Future for Growth<'_> {
         if self.ticket.is_some() {
             return Poll::Pending;
         }
-        // The budget counts the new size already.
+        // No ticket means that the request is granted. The budget counts the new size already, so calling
+        // `resize` would count it twice.
         self.reservation.bytes = bytes;
         Poll::Ready(())
     }
@@ -149,12 +154,14 @@ impl Future for Growth<'_> {
 
 impl Drop for Growth<'_> {
     fn drop(&mut self) {
+        // Only a request that was still waiting at its last poll has a ticket, and must leave the queue.
         let Some(ticket) = self.ticket else { return };
         let Reservation { account, purpose, .. } = &*self.reservation;
         let is_cancelled = account.budget.change(|accounting| accounting.cancel(*purpose, ticket));
         let was_granted = is_cancelled == Some(false);
         if was_granted {
-            // That was after the last poll. The budget counts the new size, so the reservation must too.
+            // The budget granted the request after the last poll. It counts the new size, so the reservation
+            // must too, or dropping the reservation would release too little.
             self.reservation.bytes = self.bytes;
         }
     }

@@ -13,11 +13,13 @@ use crate::registry::NOTE_PREFIX;
 use crate::stream::{StreamCore, wait};
 use crate::{Error, Stream, files};
 
-/// How many notes were saved since the stream was opened, and how many of those are replicated.
+/// Counts the saves of notes and of consumer groups since the stream was opened, and how many of those saves
+/// are replicated.
 #[derive(Debug, Default)]
 pub(crate) struct Notes {
     saved: AtomicU64,
     replicated: AtomicU64,
+    /// Whether the replication code has created a `NoteWatch`. Without one, nothing confirms the saves.
     has_source: AtomicBool,
     saves_whole_groups: AtomicBool,
     changed: Event,
@@ -42,9 +44,10 @@ impl NoteWatch {
         self.0.notes.saved()
     }
 
-    /// Waits in an async task until more than `known` notes are saved.
+    /// Waits in an async task until `saved` returns more than `known`.
     pub async fn wait(&self, known: u64) {
         loop {
+            // Listen before checking, so that a save between the two isn't missed.
             let listener = self.0.notes.changed.listen();
             if self.saved() > known {
                 return;
@@ -53,8 +56,8 @@ impl NoteWatch {
         }
     }
 
-    /// Sets whether every group saves its whole state instead of only its changes. Replicas that run an
-    /// earlier release need that, because they ignore saved changes.
+    /// Sets whether every consumer group saves its whole state instead of only its changes. Turn this on
+    /// while a replica runs an earlier release, which ignores the saved changes.
     pub fn save_whole_groups(&self, is_on: bool) {
         // Relaxed: the flag guards no other data.
         self.0.notes.saves_whole_groups.store(is_on, Ordering::Relaxed);
@@ -65,6 +68,8 @@ impl NoteWatch {
     pub fn confirm(&self, count: u64) {
         // Relaxed: the number guards no other data, and `notify` orders it before the waiter's next check.
         if self.0.notes.replicated.fetch_max(count, Ordering::Relaxed) < count {
+            // The leader saves the first event to keep in a note too. If that note is among these saves,
+            // retention may now remove the earlier events.
             self.0.confirm_retention(count);
             self.0.notes.changed.notify(usize::MAX);
         }
@@ -97,7 +102,7 @@ impl Notes {
         !has_replicas || self.replicated.load(Ordering::Relaxed) >= count
     }
 
-    /// Wakes the threads that wait, because the stream is closed.
+    /// Wakes every thread and task that waits for notes. Called after a save, and when the stream is closed.
     pub(crate) fn wake(&self) {
         self.changed.notify(usize::MAX);
     }
@@ -111,7 +116,9 @@ impl Stream {
     /// Returns [`Error::Name`] if the name isn't valid, and [`Error::Io`] if the note can't be written.
     pub fn save_note(&self, name: &str, value: &[u8]) -> Result<(), Error> {
         let core = self.core();
+        // A note is stored as the snapshot of a consumer that has no position.
         core.consumers.get_or_add(&format!("{NOTE_PREFIX}{name}"))?.save_snapshot(self.committed(), value)?;
+        // Wake the replication code, which sends the note to the standbys.
         core.notes.announce();
         Ok(())
     }
@@ -126,7 +133,9 @@ impl Stream {
         if let Some((_, value)) = note.load_snapshot()? {
             return Ok(Some(value));
         }
-        // A replica gets a lost note back from the others, and must not act as if there had been none.
+        // The note has no file: either it was never written, or its file was lost. On a stream that was
+        // opened as a replica, fail in the second case. The replica can get the note back from the others,
+        // and must not act as if there had been none.
         if self.core().options.is_standby {
             files::check_not_lost(&note.snapshot_path())?;
         }

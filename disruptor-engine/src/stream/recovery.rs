@@ -61,8 +61,9 @@ impl StreamCore {
     /// Runs the journal's writer, and starts a new one after each failure, until the stream is closed or goes
     /// idle.
     ///
-    /// `writer` is the first writer, or the reason why it couldn't start. In that case, `open_journal` may
-    /// have the journal, opened without a writer. `activity` is given if the stream can go idle.
+    /// `writer` is the first writer, or the reason why it couldn't start. If the disk was full when the
+    /// stream was opened, `open_journal` has the journal, opened without a writer. `activity` is given if the
+    /// stream can go idle.
     pub(super) fn supervise(
         self: &Arc<Self>,
         mut writer: Result<Writer, String>,
@@ -77,8 +78,8 @@ impl StreamCore {
                 Ok(Stopped::Closed) => break,
                 Err(reason) => reason,
             };
-            // Stop counting this stream as waking. Only a limited number of streams may be waking at a time,
-            // so a stream that keeps failing would otherwise block the others.
+            // The stream may have been waking up from idle, which only a limited number of streams may do at
+            // a time. Give up its place, or a stream that keeps failing would block the others.
             if let Some(activity) = &mut activity {
                 activity.settle();
             }
@@ -87,6 +88,7 @@ impl StreamCore {
             let Some(new_writer) = self.recover(epoch, reason, open_journal.take()) else { break };
             writer = Ok(new_writer);
         }
+        // The stream is closed. Announce that nothing more will be written or committed.
         self.end();
     }
 
@@ -97,12 +99,13 @@ impl StreamCore {
         self.set_unavailable(&reason);
         let mut recovery = match journal {
             Some(journal) => {
-                // No event was published, so none is lost. But each epoch must end with a recorded loss, so
-                // record one that begins after the last event.
+                // No event was published, so none is lost. But `signal` needs the first lost sequence of
+                // every epoch that has ended, so give it the sequence after the last event.
                 self.signal.record_loss(epoch - 1, self.synced());
                 Recovery::Open(journal)
             }
-            // Read the journal before the first pause, so that publishers get their answers at once.
+            // Read the journal before the first pause, so that the waiting publishers learn at once whether
+            // their events are stored.
             None => self.settle_if_possible(epoch),
         };
         let mut backoff = REOPEN_BACKOFF;
@@ -121,6 +124,8 @@ impl StreamCore {
 
     /// Makes one attempt to start the writer. Returns the writer, or else where the next attempt begins.
     fn try_recover(self: &Arc<Self>, recovery: Recovery, epoch: usize) -> ControlFlow<Writer, Recovery> {
+        // A journal that isn't open yet goes through `settle`, which opens it, and tells the publishers which
+        // of their events it has stored.
         let journal = match recovery {
             Recovery::Open(journal) | Recovery::DiskFull(journal) => journal,
             Recovery::Unread => match self.settle(epoch) {
@@ -148,21 +153,25 @@ impl StreamCore {
 
     /// Reports an error that has closed the journal, and returns where the next attempt begins.
     fn restart_recovery(&self, epoch: usize, error: &Error) -> Recovery {
-        // Take the journal's lock again at once, so that no other writer gets in during the pause.
+        // Open the journal again at once. That takes its file lock, so that no other writer gets in during
+        // the pause before the next attempt.
         let recovery = self.settle_if_possible(epoch);
         self.set_unavailable(&error.to_string());
         recovery
     }
 
-    /// Runs `settle`, and ignores its error. The next attempt then runs it again, and reports the error.
+    /// Tries to open the journal without a writer, and to tell the publishers which events it has stored. An
+    /// error is ignored, because the next attempt runs `settle` again, and reports the error.
     fn settle_if_possible(&self, epoch: usize) -> Recovery {
         self.settle(epoch).map_or(Recovery::Unread, Recovery::Open)
     }
 
-    /// Rejects events with this reason, unless the stream is closed.
+    /// Makes publishing fail with this reason, unless the stream is closed. Wakes all waiters, so that they
+    /// see the new state.
     pub(super) fn set_unavailable(&self, reason: &str) {
         match &mut *self.state() {
             State::Closed => {}
+            // `explain` adds advice if the reason is a limit of the OS.
             state => *state = State::Unavailable(system::explain(&reason)),
         }
         self.signal.wake();
@@ -174,9 +183,10 @@ impl StreamCore {
         let failed_epoch = epoch - 1;
         let path = self.directory.join("journal");
         let journal = self.open_unless_missing(&path)?;
-        // This is `None` without a write-ahead log. Such a log keeps its events when the journal fails, so
-        // only the events after its end are lost.
+        // A write-ahead log, such as Raft's, keeps its events when the journal fails, so only the events
+        // after its end are lost. This is `None` for a stream without such a log.
         let write_ahead_end = self.unwritten.as_ref().map(Unwritten::end);
+        // The journal had synced all events below `written` before it failed, so it must still have them.
         let is_complete = |journal: &Suspended| journal.next_sequence() >= self.written();
         let Some(journal) = journal.filter(is_complete) else {
             // The journal was removed, or replaced with an older backup. Refuse to continue, because new
@@ -195,10 +205,13 @@ impl StreamCore {
 
     /// Opens the stream's journal, which is at `path`, without a writer. Returns `None` if it is missing.
     fn open_unless_missing(&self, path: &Path) -> Result<Option<Suspended>, Error> {
+        // Check first, because opening a missing journal would create an empty one. If the check itself
+        // fails, try to open the journal anyway.
         let exists = path.try_exists().unwrap_or(true);
         if !exists {
             return Ok(None);
         }
+        // `noticed` records an error that shows damage, for `Stream::damage`.
         open_suspended(&self.options, &self.directory).map(Some).map_err(|error| self.noticed(error))
     }
 
@@ -216,6 +229,7 @@ impl StreamCore {
 
     /// Makes readers use this reopened journal, and announces that its events are on the disk.
     fn commit_stored_events(&self, journal: &Suspended) {
+        // `window` caches recent batches in memory, and `tail` is the readers' handle of the journal's files.
         self.window.clear();
         *lock(&self.tail) = journal.tail();
         match &self.unwritten {
@@ -227,13 +241,18 @@ impl StreamCore {
 
     /// Applies retention to a journal that has no writer.
     fn make_room(&self, mut journal: Suspended) -> Result<Suspended, Error> {
-        // Saved timers no longer need their events, so retention may remove more.
+        // Retention keeps the events that the file of timers doesn't cover yet. Rewriting that file lets it
+        // remove more.
         self.timers.save_if_useful();
-        // Read the round first. The proposal to the replicas below is dropped if the round changes meanwhile.
+        // The round is a counter that rises when a consumer group moves back or this replica's role changes.
+        // Read it before `update_retention` works out which events are still needed, so that
+        // `propose_retention` can tell if that result is outdated.
         let round = self.retention_round();
         self.update_retention();
         journal.apply_retention()?;
+        // If the replicas share their retention, the leader proposes that they all remove the expired events.
         self.propose_retention(journal.tail().expirable(), round);
+        // Remove the key index's files for the events that are gone.
         self.remove_expired_runs();
         Ok(journal)
     }
@@ -241,7 +260,8 @@ impl StreamCore {
     /// Opens the journal's writer, and the queue of this epoch.
     fn resume(self: &Arc<Self>, journal: Suspended, epoch: usize) -> Result<Writer, Error> {
         let mut journal = journal.reopen()?;
-        // Only a writer can remove the current segment, and the next event may need its space.
+        // Apply retention again, although `make_room` just did. Only a writer can remove the current segment,
+        // and the next event may need its space.
         journal.apply_retention()?;
         Ok(self.open_queue(journal, epoch))
     }

@@ -82,9 +82,13 @@ fn change_definition(
     body: &Bytes,
 ) -> Result<PipelineDetails, ApiError> {
     if let Some(cluster) = &app.cluster {
+        // Apply any change to this pipeline that this server has missed, so that the request isn't checked
+        // against an outdated definition. The text names the action in an error message.
         cluster.catch_up(pipeline, "change the pipeline")?;
     }
+    // Keep other edits out, from the check of the revision until the definition is replaced.
     let _one_at_a_time = lock(&app.editing);
+    // `original` is the pipeline as the client has read it, or `None` if the request names no revision.
     let original = original(app, pipeline, expected_revision)?;
     // A secret that is `***` takes its value from the definition that the client has edited.
     let secrets_source = original.as_ref().map(|original| &original.definition);
@@ -92,6 +96,8 @@ fn change_definition(
     check_same_name(&definition, pipeline)?;
 
     let previous = find(app, pipeline)?.pipeline.spec().clone();
+    // This fails if the pipeline has been recreated or given another definition since `original`. The stages
+    // have `STOP_TIMEOUT` to finish their current events.
     let hosted = app.pipelines.change(definition, original.as_ref(), STOP_TIMEOUT)?;
     let is_changed = *hosted.pipeline.spec() != previous;
     Ok(build!(PipelineDetails { changed: Some(is_changed), ..details_after_change(&hosted) }))
@@ -107,8 +113,11 @@ fn check_same_name(definition: &Definition, pipeline: &str) -> Result<(), ApiErr
     Err(ApiError::definition(vec![problem]))
 }
 
-/// Returns the current pipeline if it has the `expected` revision, and fails if it has another. Returns
-/// `None` if the request names no revision.
+/// Returns the pipeline that the client has read and edited: the current one, if it has the `expected`
+/// revision. Fails if it has another revision, or doesn't exist. Returns `None` if the request names no
+/// revision.
+///
+/// The result's `instance` tells this pipeline from a later one that is created under the same name.
 fn original(app: &Shared, pipeline: &str, expected: Option<&str>) -> Result<Option<Original>, ApiError> {
     let hosted = find(app, pipeline)?;
     let Some(expected) = expected else { return Ok(None) };

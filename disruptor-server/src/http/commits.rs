@@ -20,16 +20,20 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 ///
 /// The pipeline may be reopened meanwhile, so the caller must look it up again afterwards.
 pub(super) async fn confirm_lead(app: &App, name: &str) -> Result<(), ApiError> {
+    // `has` is true if this server has a replica of the pipeline.
     let Some(cluster) = app.cluster.as_ref().filter(|it| it.is_raft() && it.has(name)) else { return Ok(()) };
-    // Ask the cluster, because a leader that was cut off or paused may not know yet that it was replaced.
+    // Ask the cluster for the last committed sequence. This server's own may be outdated, because a leader
+    // that was cut off or paused may not know yet that it was replaced.
     let last_committed =
         cluster.read_index(name).await.map_err(|error| ApiError::later(error.to_string()))?;
     let hosted = find(app, name)?;
     wait_for_commit(hosted.pipeline.stream(), || last_committed + 1).await
 }
 
-/// Makes sure that this server has a pipeline's newest events, which a later leader may have added. Only then
-/// does a missing event prove to a client that the pipeline was replaced.
+/// Makes sure that this server has a pipeline's newest events, which a later leader may have added.
+///
+/// Call this if a client names an event that this server lacks, before telling the client that the pipeline
+/// was replaced. The event may merely be on a new leader that this server doesn't know of yet.
 ///
 /// On Raft, [`confirm_lead`] waits for those events. On NATS, this fails if another server may have taken
 /// over.
@@ -38,6 +42,7 @@ pub(super) async fn confirm_end(app: &App, name: &str) -> Result<(), ApiError> {
     let Some(cluster) = nats_cluster else { return confirm_lead(app, name).await };
     let cluster = Arc::clone(cluster);
     let pipeline = name.to_owned();
+    // `leads_log` blocks while it checks that the pipeline's log in NATS shows no later leader.
     let answer = blocking(move || cluster.leads_log(&pipeline)).await?;
     let still_leads = answer.map_err(|error| ApiError::later(error.to_string()))?;
     if !still_leads {
@@ -46,7 +51,8 @@ pub(super) async fn confirm_end(app: &App, name: &str) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Waits until the events below `end` are committed.
+/// Waits until the events below `end` are committed, and fails after `TIMEOUT`. `end` is a closure, so that a
+/// caller can lower it if the stream becomes shorter during the wait.
 pub(super) async fn wait_for_commit(stream: &Stream, end: impl Fn() -> Sequence) -> Result<(), ApiError> {
     let started = Instant::now();
     while stream.committed() < end() {

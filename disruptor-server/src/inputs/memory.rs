@@ -35,8 +35,8 @@ pub(super) fn enter(account: Account, progress: Arc<Progress>) {
     INPUT.set(Input { account, progress });
 }
 
-/// Resizes a reservation, and waits for at most `timeout`. Returns false if the time has passed, or if the input
-/// should stop.
+/// Resizes a reservation, and waits for at most `timeout` until the budget has room. Returns false, without
+/// resizing, if the time has passed or if `progress` says that the input should stop.
 pub(super) fn wait(
     reservation: &mut Reservation,
     bytes: usize,
@@ -57,7 +57,8 @@ pub(super) fn wait(
 pub(super) struct Buffers(Option<Reservation>);
 
 impl Buffers {
-    /// Reserves this many bytes for the buffers. Call this on the input's thread, whose account it uses.
+    /// Reserves this many bytes for the buffers. This may block for `FILE_TIMEOUT`, and never fails. Call it
+    /// on the input's thread, because it uses the account in the thread-local `INPUT`.
     pub(super) fn resize(&mut self, bytes: usize) {
         INPUT.with_borrow(|Input { account, progress }| {
             let reservation = self.0.get_or_insert_with(|| account.empty(Use::Inputs));
@@ -72,9 +73,11 @@ impl Buffers {
 
 /// Decompresses a source if it is compressed. Reading fails if it would need most of the budget.
 pub(super) fn decompress<'a>(source: impl Read + Send + 'a) -> io::Result<Decompressed<'a>> {
-    // The inputs' share is a quarter of the budget, so this is three quarters.
+    // All inputs together may reserve a quarter of the budget, so three such shares are three quarters.
     let max_bytes = INPUT.with_borrow(|input| input.account.share(Use::Inputs).saturating_mul(3));
     let mut buffers = Buffers::default();
+    // The decompressor calls this closure with the number of bytes that it is about to need. The closure owns
+    // `buffers`, so the memory stays reserved until the returned reader is dropped.
     decompress_with(source, move |bytes| {
         if bytes > max_bytes {
             return Err(io::Error::new(

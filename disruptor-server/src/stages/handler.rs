@@ -21,25 +21,31 @@ pub(crate) trait Handler: Send {
         1
     }
 
-    /// Returns how many events the handler may take beyond its position, if it works on several events at a
-    /// time instead of on batches. Only such a handler implements `poll`, `has_reports`, `wake_within` and
-    /// `drain`, which mean the same as in `Task`.
+    /// Returns the size of the handler's *window*: how many events it may take beyond its position. Only a
+    /// handler that works on several events concurrently, instead of on batches, has a window. Only such a
+    /// handler implements `poll`, `has_reports`, `wake_within` and `drain`.
     fn window(&self) -> Option<usize> {
         None
     }
 
+    /// Starts the work on the events in the window, and returns what has happened since the last call. This
+    /// must not block.
     fn poll(&mut self) -> Vec<Report> {
         Vec::new()
     }
 
+    /// Whether `poll` has something to report. When this turns true, the handler must call `Stopper::wake`.
     fn has_reports(&self) -> bool {
         false
     }
 
+    /// Returns how soon `poll` must run again, even if no event arrives.
     fn wake_within(&self) -> Option<Duration> {
         None
     }
 
+    /// Empties the window before the stage stops, and returns the last reports. The first unfinished event
+    /// and all later events are redelivered when the stage resumes.
     fn drain(&mut self) -> Vec<Report> {
         Vec::new()
     }
@@ -61,6 +67,7 @@ pub(crate) trait Handler: Send {
 
     /// Frees the memory of the last batch, which has finished or failed.
     fn release(&mut self) {
+        // Beginning a batch discards the contents of the last one.
         self.begin();
     }
 
@@ -134,7 +141,7 @@ pub(crate) struct Recipe {
 }
 
 impl Recipe {
-    /// Returns a recipe with five attempts and a backoff of at most 10 s.
+    /// Returns a recipe with five attempts and a backoff of at most 10 s, for a handler that needs no `Link`.
     pub(super) fn new<H: Handler + 'static>(
         make: impl Fn() -> Result<H, Failure> + Send + Sync + 'static,
     ) -> Self {

@@ -1,5 +1,9 @@
-//! What a courier asks a receiver. Every answer is the receiver's position afterwards, or the reason why it
-//! has none. `docs/reference/formats.md` specifies both.
+//! The requests of a *courier*, which carries a channel's messages from the sending service to the receiver.
+//! Every answer is the receiver's position afterwards, or the reason why the request has failed.
+//! `docs/reference/formats.md` specifies both.
+//!
+//! A *position* is a place between two messages of the channel: the number of earlier messages, with the last
+//! one's time and a hash of them all. A *batch* is a run of consecutive messages.
 
 use serde::{Deserialize, Serialize};
 
@@ -24,12 +28,13 @@ pub(crate) enum Action<'a> {
     Deliver(#[serde(borrow)] Batch<'a>),
     /// Asks for the position of a receiver that has proved, by a commit, that it still leads.
     Confirm,
-    /// Moves the position, unless it has changed.
+    /// Moves the receiver's position to `to`, if it is still `from`.
     Resume { from: Position, to: Position },
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Batch<'a> {
+    /// The position before the first message.
     start: Position,
     /// The time and the input of each message.
     #[serde(borrow)]
@@ -41,8 +46,11 @@ impl<'a> Batch<'a> {
         Self { start, messages: messages.iter().map(|it| (it.end.time, &*it.input)).collect() }
     }
 
-    /// Returns the log entries for the batch's messages, up to the first message that the receiver can't
-    /// take. Fails with the reason if that is the very first. `inbox` is the receiver's position.
+    /// Returns the entries that the receiver must log for the batch's messages. `inbox` is the receiver's
+    /// position.
+    ///
+    /// The entries end before the first message that is too large or can't be decoded. If that is the batch's
+    /// first message, this fails with the reason.
     pub(crate) fn entries<D: Declaration>(
         &self,
         sender: &'a str,
@@ -51,7 +59,8 @@ impl<'a> Batch<'a> {
     ) -> Result<Vec<Entry<'a>>, String> {
         let mut entries = Vec::new();
         if self.start != inbox {
-            // The batch doesn't continue where the receiver is, so none of it is logged.
+            // The batch doesn't continue where the receiver is, for example because it is a repeat. Log none
+            // of it. The answer has the receiver's position, from which the courier sends again.
             return Ok(entries);
         }
         let mut checker = InputChecker::<D>::new();
@@ -61,9 +70,12 @@ impl<'a> Batch<'a> {
                 if entries.is_empty() {
                     return Err(format!("the receiver can't take message {}: {reason}", end.next));
                 }
+                // Log the messages before this one. The next batch then begins with it, and gets the error.
                 break;
             }
             end = end.after(time, input);
+            // Each entry stores the position after its message, so the receiver's log determines its
+            // position.
             let origin = Origin::Message(end);
             entries.push(Entry::Call { input, has_id: false, origin, caller: Some(sender) });
         }

@@ -36,10 +36,13 @@ pub struct To<S> {
 
 impl<S: Receiver> To<S> {
     /// Sends a message, which the receiver handles like a call: exactly once, after the earlier messages of
-    /// this service, and only if the current call is committed. It never waits, and the reply is dropped.
+    /// this service, and only if the current call is committed. This method never waits, and the receiver's
+    /// reply is dropped.
     ///
-    /// A message that can't be stored fails like an [output](Context::emit).
+    /// A message that can't be encoded or is too large fails the stage, as such an [output](Context::emit)
+    /// does.
     pub fn send(&mut self, message: &Input<S>) {
+        // Only buffer the message, or the first error. `pass_on` takes them after the handler has returned.
         match encode_input::<S::Declaration>(&mut self.buffer, message) {
             Ok(bytes) => {
                 self.bytes.extend_from_slice(bytes);
@@ -51,7 +54,8 @@ impl<S: Receiver> To<S> {
 }
 
 impl<S> To<S> {
-    /// Moves the messages to the results of the current call.
+    /// Moves the buffered messages to the results of the current call, and fails the stage if one of them
+    /// couldn't be encoded. The generated code calls this each time the stage's handler returns.
     #[doc(hidden)]
     #[inline]
     pub fn pass_on(&mut self, context: &mut Context) {
@@ -67,7 +71,7 @@ impl<S> To<S> {
     }
 }
 
-/// Names the service of a `To`, which is all that a declaration writes.
+/// Gives the generated code the receiver `S` of a channel. A declaration writes only the type `To<S>`.
 pub trait Sender {
     /// The receiver.
     type Service;
@@ -84,7 +88,8 @@ pub const fn target<T: Sender<Service: Receiver>>(name: &'static str) -> Target 
     Target { name, input: InputType::of::<<T::Service as Receiver>::Declaration> }
 }
 
-/// Creates one worker's end of a channel of the type `T`.
+/// Creates one worker's sending end of a channel. `T` is the channel's declared type, `To<S>`, and `target`
+/// is the receiver's name.
 #[must_use]
 pub fn sender<T: Sender>(target: &'static str) -> To<T::Service> {
     let buffer = EncodeBuffer::new();

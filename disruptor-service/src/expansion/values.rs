@@ -1,4 +1,8 @@
 //! Creates and decodes values whose types may lack `Default`.
+//!
+//! The *expansion*, the code that `disruptor!` generates, calls these functions. It picks an implementation
+//! by autoref specialization: several traits have a method of the same name, and rustc takes the first one
+//! whose bounds the user's type meets.
 
 use std::marker::PhantomData;
 
@@ -42,7 +46,8 @@ impl<T> NotDefault<T> for Probe<T> {}
 /// Decodes a new value.
 type Decoder<T> = fn(&[u8]) -> Decoded<T>;
 
-/// The first method that rustc tries for `(&&&probe).disruptor_decoder()`. It then drops one `&` at a time.
+/// The decoder for a type with `Decode` and `Default`. For `(&&&probe).disruptor_decoder()`, rustc tries this
+/// trait first. It then drops one `&` at a time, and tries `ByFromBytes` and `NotDecode`.
 pub trait ByDefault<T> {
     /// Returns a function that decodes into the default value.
     fn disruptor_decoder(&self) -> Decoder<T>;
@@ -82,7 +87,7 @@ pub trait NotDecode<T> {
 impl<T> NotDecode<T> for Probe<T> {}
 
 /// Decodes an input into the field of a generated event. If the field still holds an earlier input, that
-/// value is overwritten, so that its buffers are reused.
+/// value is overwritten, so that its buffers are reused. Otherwise `decode_new` creates the value.
 ///
 /// # Errors
 /// Returns the error of the decoder.
@@ -98,8 +103,8 @@ pub fn decode_input<D: Declaration>(
     }
 }
 
-/// Decodes a reply. Decoding overwrites an existing value, so this starts from `default`. If that is `None`,
-/// it starts from the reply field of a new event.
+/// Decodes a reply. `Decode` can only overwrite an existing value, so this starts from `default`. That is
+/// `None` if the reply's type lacks `Default`, and the reply field of a new event is used instead.
 ///
 /// # Errors
 /// Returns the error of the reply's [`Decode`].

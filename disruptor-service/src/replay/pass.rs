@@ -1,4 +1,8 @@
 //! Replays the log once, and compares the results with the recorded ones.
+//!
+//! The leader writes *records* to the log: entries with the hashes of the results of earlier entries. The
+//! *machine* applies entries to this build's stages. A divergence is *accepted* if an operator has told the
+//! service to continue despite it.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -24,10 +28,15 @@ pub(super) struct Pass<D: Declaration> {
 /// Which recorded results apply to this build.
 #[derive(Clone, Copy)]
 pub(super) struct Compared<'a> {
+    /// A divergence that is found below this sequence is accepted, and so isn't reported.
     pub(super) accepted_below: Sequence,
+    /// Only the snapshots that end after this sequence are compared.
     pub(super) hashes_from: Sequence,
+    /// This build's stages can't reproduce the results of the entries before this sequence.
     pub(super) replays_from: Sequence,
+    /// This build's version. The hashes of snapshots are compared only between equal versions.
     pub(super) build: u32,
+    /// The directory of the output stream.
     pub(super) outputs: &'a Path,
 }
 
@@ -96,7 +105,11 @@ impl<'a> Verifier<'a> {
         }
     }
 
-    /// Hashes and counts an applied entry, and keeps its results until a record of hashes covers it.
+    /// Hashes and counts an applied entry. `schedule_changes` describes the calls that the entry has
+    /// scheduled or cancelled.
+    ///
+    /// The results are kept until a record of the leader's hashes covers the entry. If the log ends first,
+    /// they are compared with the output stream instead.
     fn add(&mut self, sequence: Sequence, entry: Entry<'_>, results: Results, schedule_changes: &[Vec<u8>]) {
         self.hashes.push(sequence, results.hash());
         for change in schedule_changes {
@@ -118,7 +131,8 @@ impl<'a> Verifier<'a> {
         match entry {
             Entry::Hashes(record) => {
                 let verified = self.hashes.verify(sequence, record);
-                // Keep only the entries that no record has covered yet.
+                // `verify` has dropped the hashes that the record covers, so `first` is the first entry that
+                // no record covers yet. Keep only the entries from there on.
                 self.unverified = self.unverified.split_off(&self.hashes.first());
                 Finding::of(verified)
             }
@@ -133,8 +147,11 @@ impl<'a> Verifier<'a> {
         }
     }
 
-    /// Takes the snapshot that ends at `next`, and compares its hash. If the states can't be saved, the
-    /// failure is only remembered, because the leader may not have saved them either.
+    /// Takes the snapshot that ends at `next`, and remembers its hash. The leader's hash of that snapshot
+    /// follows later in the log, where `compare_leaders_snapshot` compares the two.
+    ///
+    /// If the states can't be saved, the failure is only remembered, because the leader may not have saved
+    /// them either.
     fn compare_own_snapshot<D: Declaration>(&mut self, next: Sequence, machine: &mut Machine<D>) -> Finding {
         match machine.snapshot() {
             Ok(snapshot) => {
@@ -162,7 +179,8 @@ impl<'a> Verifier<'a> {
         Finding::of(self.snapshot_hashes.verify(hash))
     }
 
-    /// Returns the counts so far. The callers decide on `difference` and `starts` later.
+    /// Returns the counts so far. `difference` and `starts` (whether this build would start) are
+    /// placeholders, which the callers fill in.
     fn report(&self) -> Verification {
         Verification {
             first: self.first,
@@ -187,7 +205,7 @@ impl<D: Declaration> Pass<D> {
     }
 
     /// Replays the rest of the log, and compares the results with the recorded ones. Returns the counts, and
-    /// the first divergence that isn't accepted.
+    /// the first divergence that no operator has accepted. Fails if the replay itself fails.
     pub(super) fn verify(
         mut self,
         compared: Compared<'_>,
@@ -204,13 +222,15 @@ impl<D: Declaration> Pass<D> {
             }
         }
         let report = verifier.report();
-        // The log has no hashes of its last entries yet, so compare those with the output stream.
+        // The log has no hashes of its last entries yet, so compare those entries' outputs with the output
+        // stream. Leave out the entries below `accepted_below`, whose divergences are accepted.
         let unaccepted = verifier.unverified.split_off(&compared.accepted_below);
         Ok((report, differing_outputs(&unaccepted, compared.outputs)))
     }
 
-    /// Describes a divergence with its entry's input and results. It replays up to that entry, because
-    /// [`verify`](Self::verify) keeps only hashes.
+    /// Describes a divergence with its entry's input and results. `stream` is the directory of the output
+    /// stream. Call this on a new `Pass`: it replays up to that entry again, because [`verify`](Self::verify)
+    /// keeps only hashes.
     pub(super) fn explain(mut self, failure: Failure, stream: &Path) -> Result<Difference, Failure> {
         let sequence = failure.sequence.unwrap_or_default();
         let (input, results) = self.replay_through(sequence)?;
@@ -219,7 +239,7 @@ impl<D: Declaration> Pass<D> {
         let is_call = input.is_some();
         let reason = match &recorded_outputs {
             Some(recorded) if *recorded != outputs => "the outputs differ".to_owned(),
-            // The outputs' payloads are the same, so it is one of the call's other results.
+            // The outputs' payloads are the same, so one of the call's other results must differ.
             Some(_) if is_call => "the reply, a message or an output's key differs".to_owned(),
             _ => failure.reason,
         };
@@ -261,7 +281,8 @@ fn differing_outputs(entries: &BTreeMap<Sequence, Unverified>, stream: &Path) ->
     for (&sequence, entry) in entries.range(..=last_recorded) {
         let replayed = entry.results.payloads();
         let stored = recorded.get(&sequence).map(Vec::as_slice).unwrap_or_default();
-        // A crash may have cut the stream short, so its last entry may lack some of its outputs.
+        // A crash may have cut the output stream short, so the entry `last_recorded` may have only its first
+        // outputs there.
         let is_same =
             if sequence == last_recorded { replayed.starts_with(stored) } else { replayed == stored };
         if !is_same {

@@ -50,9 +50,11 @@ impl<D: Declaration> Builder<D> {
         self
     }
 
-    /// Makes every snapshot clone the live states, however long that pauses calls. By default, a replay of
-    /// the log computes a large state, so every handler but the effects runs twice. Use this if `clone` is
+    /// Makes every snapshot clone the live states, however long that pauses calls. Use this if `clone` is
     /// cheap.
+    ///
+    /// By default, a large state isn't cloned. A replay of the log computes a second copy for the snapshot,
+    /// so every handler except the effects runs twice.
     pub fn always_clone_states(mut self) -> Self {
         self.config.always_clones_states = true;
         self
@@ -71,16 +73,18 @@ impl<D: Declaration> Builder<D> {
         self
     }
 
-    /// Pins the service's threads. The first core is for the feeder, which decodes the log. If there is a
-    /// further core for each declared thread, these threads get them. Otherwise the feeder runs all stages
-    /// except effects itself. Cores in the declaration take precedence.
+    /// Pins the service's threads. The first core is for the feeder, the thread that decodes the log.
+    ///
+    /// If the list has a further core for each thread of the declaration, those threads are pinned to them.
+    /// With fewer cores, the feeder itself runs all stages except the effects. Cores that the declaration
+    /// names take precedence.
     pub fn cores(mut self, cores: impl IntoIterator<Item = usize>) -> Self {
         self.config.placement.cores = cores.into_iter().collect();
         self
     }
 
-    /// Sets how the feeder waits, and the stages whose declaration has no wait strategy. By default, an idle
-    /// service uses no CPU time.
+    /// Sets the wait strategy of the feeder, the thread that decodes the log, and of each stage that declares
+    /// none. By default, an idle service uses no CPU time.
     pub fn wait(mut self, wait: WaitStrategy) -> Self {
         self.config.placement.wait = Some(wait);
         self
@@ -100,9 +104,10 @@ impl<D: Declaration> Builder<D> {
         self
     }
 
-    /// Runs `handler` in the stage that keeps an `S` whenever a session opens or closes, on every worker if
-    /// the stage is a shard. It must be as deterministic as the stage. This turns [sessions](Self::sessions)
-    /// on, by default with a grace period of 10 s.
+    /// Runs `handler` whenever a session opens or closes, in the stage whose state has the type `S`. In a
+    /// shard, it runs on every worker. It must be as deterministic as the stage.
+    ///
+    /// This turns [sessions](Self::sessions) on, by default with a grace period of 10 s.
     pub fn on_session<S: State, const STAGE: usize>(
         mut self,
         handler: impl Fn(&mut S, SessionEvent, &mut Context) + Send + Sync + 'static,
@@ -110,6 +115,8 @@ impl<D: Declaration> Builder<D> {
     where
         D: Keeps<S, STAGE>,
     {
+        // Erase `S`, because one list holds the handlers of all stages. `Keeps` guarantees that the stage
+        // number `STAGE` has a state of that type.
         let erased = move |state: &mut dyn Any, event, context: &mut Context| {
             handler(state.downcast_mut().expect("the declaration names this type"), event, context);
         };
@@ -210,12 +217,18 @@ impl<D: Declaration> Builder<D> {
     /// Returns [`Error::Stream`] if the directory can't be opened.
     pub fn spawn(mut self, directory: impl AsRef<Path>) -> Result<Service<D>, Error> {
         let directory = directory.as_ref();
+        // Stages in other processes connect through this directory, unless `socket_directory` has set one.
         self.config.directory.get_or_insert_with(|| directory.to_owned());
-        // `keep_at_most` would let retention remove entries that the snapshots need.
+        // Override the user's `keep_at_most`. That limit would let retention remove entries that a recovery
+        // from a snapshot needs.
         let log = self.log.clone().keep_at_most(u64::MAX).open(directory.join("log"))?;
+        // `fallocate_in_bulk` suits the outputs, because no call waits for their syncs. `first_sequence`
+        // matters only for a new stream: if the log can't be replayed from its start, the stream begins at
+        // the first output that a replay can produce.
         let outputs = self.outputs.clone().fallocate_in_bulk().first_sequence(first_output(&log)?);
         let outputs = outputs.open(directory.join("outputs"))?;
         let service = self.detached();
+        // This service has no other replicas, so it is the leader. `attach` starts the recovery.
         service.lead();
         service.attach(log, outputs)?;
         Ok(service)

@@ -1,5 +1,9 @@
 //! The pending timers of a worker. A *plain* timer calls `on_timer`. A *scheduled call* carries an input,
 //! which the leader writes to the log when the timer is due.
+//!
+//! A plain timer fires at the first entry of the log whose time has reached its due time. A *tick* is an
+//! entry that the leader writes only to advance the time. A scheduled call *arrives* when its entry reaches
+//! the worker.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -88,7 +92,8 @@ pub(crate) struct Timers {
     pub(crate) arrived: u64,
     /// The first due times, which are checked for every entry of the log.
     due: Due,
-    /// A time that the worker has seen. The worker's time stays here while an earlier scheduled call is due.
+    /// The lower bound of the time that the worker's handlers see, which must never go back. While a
+    /// scheduled call is overdue and hasn't arrived, the worker's time stays at this value.
     pub(crate) clock: u64,
 }
 
@@ -139,7 +144,8 @@ impl Timers {
     pub(crate) fn set(&mut self, id: u64, mut due: u64, input: Option<Vec<u8>>) {
         self.cancel(id);
         if let Some(input) = input {
-            // Ticks and workers compute `due - 1`, the time just before the call, so `due` must not be 0.
+            // Until the call arrives, time may advance only to `due - 1`. That subtraction must not
+            // underflow, so `due` is at least 1.
             due = due.max(1);
             self.calls.insert(Timer { due, id }, input);
         } else {
@@ -149,6 +155,7 @@ impl Timers {
         self.update_due();
     }
 
+    /// Removes the plain timer or the scheduled call with this id. Returns false if there is none.
     pub(crate) fn cancel(&mut self, id: u64) -> bool {
         let Some(due) = self.due_by_id.remove(&id) else { return false };
         if !self.plain.remove(&Timer { due, id }) {
@@ -181,13 +188,15 @@ impl Timers {
             return None;
         }
         self.cancel(id);
-        // `due_of_scheduled` needs the latest due time that has arrived, to stop endless chains of calls.
+        // `Context::schedule` reads this. If a scheduled call's handler schedules another call that is due no
+        // later than `arrived`, the new call is postponed. Otherwise a chain of overdue calls could keep the
+        // clients waiting forever.
         self.arrived = self.arrived.max(due);
         Some(due)
     }
 
-    /// Copies the timer with this id to another worker. If both have such a timer, `other` ends up with the
-    /// earlier one.
+    /// Copies the timer with this id to another worker, during a reshard. If both have such a timer, `other`
+    /// ends up with the earlier one.
     pub(crate) fn copy_to(&self, id: u64, other: &mut Self) {
         let Some(due) = self.due(id) else { return };
         if other.due(id).is_none_or(|other_due| due < other_due) {
@@ -205,6 +214,8 @@ impl Timers {
         self.due = Due { plain, call };
     }
 
+    /// Writes the number of plain timers, and these timers. If a scheduled call is pending or has ever
+    /// arrived, that number has the bit `HAS_CALLS`, and `clock`, `arrived` and the calls follow.
     pub(crate) fn encode(&self, into: &mut Vec<u8>) {
         let has_call_arrived = self.arrived != 0;
         let has_call_state = !self.calls.is_empty() || has_call_arrived;
@@ -224,6 +235,7 @@ impl Timers {
         }
     }
 
+    /// Reverses `encode`. Returns `None` if the bytes end too early.
     pub(crate) fn decode(fields: &mut Fields<'_>) -> Option<Self> {
         let mut timers = Self::default();
         let count_and_flag = fields.u64()?;
@@ -267,8 +279,8 @@ pub(crate) struct Offer {
 
 /// Turns the earliest of these due calls into entries for the log, at most `max_calls`.
 ///
-/// `other_due` is when the first timer that isn't among `calls` is due. That timer must fire before any call
-/// that is due later, so such a call gets no entry yet.
+/// `other_due` is the earliest due time among all other timers, which aren't in `calls`. Timers fire in
+/// order, so a call that is due after `other_due` gets no entry yet.
 pub(crate) fn entries(mut calls: Vec<DueCall>, other_due: u64, now: u64, max_calls: usize) -> Vec<OwnCall> {
     calls.sort_by_key(|call| call.due);
     calls.retain(|call| call.due <= other_due);
@@ -279,7 +291,8 @@ pub(crate) fn entries(mut calls: Vec<DueCall>, other_due: u64, now: u64, max_cal
     {
         let next_timer_due = calls.peek().map_or(other_due, |next| next.due);
         let time = entry_time(call.due, next_timer_due, now);
-        // Every call but the first is tentative, because an earlier call may still cancel it.
+        // An earlier call of this list may still cancel this one, or set an earlier timer. So every call but
+        // the first is tentative: it runs only if its timer is still the first when its entry is reached.
         let origin = Origin::Timer { timer: call.timer, is_tentative: !entries.is_empty() };
         entries.push(OwnCall { origin, time, input: call.input });
     }

@@ -2,6 +2,10 @@
 //! packets.
 //!
 //! The [driver](super::driver) gives it a socket, and tests give it a simulated network.
+//!
+//! SWIM is the gossip protocol, which the library `foca` implements. A *session* here is a random number that
+//! identifies a running node, and to which packets are addressed. A *seed* is an address through which a node
+//! joins. It sends a *hello* there, and the reply is a *welcome*.
 
 mod copies;
 mod join;
@@ -45,12 +49,14 @@ pub(super) struct Node {
     effects: AccumulatingRuntime<Identity>,
     /// The library's timers, ordered by deadline, then by insertion.
     timers: BTreeMap<(Duration, u64), Timer<Identity>>,
+    /// The number of timers that were scheduled so far.
     timer: u64,
     now: Duration,
     /// When the next round of periodic work outside SWIM is due.
     round: Duration,
     /// The number of the last packet.
     counter: u64,
+    /// The packet numbers that each sender has used recently, to detect replayed packets.
     windows: Windows,
     outgoing: Vec<(SocketAddr, Vec<u8>)>,
     rng: SmallRng,
@@ -60,21 +66,28 @@ pub(super) struct Node {
     attempts: BTreeMap<u64, Attempt>,
     results: HashMap<u64, Result<(), Error>>,
     problem: Option<Error>,
+    /// When the node next searches for other nodes, greets a node that is down, and copies another node's
+    /// member list.
     next_search: Duration,
     next_heal: Duration,
     next_sync: Duration,
 
+    /// This node's list of pipelines, which it advertises.
     services: Services,
+    /// This node's copies of the other nodes' lists of pipelines.
     copies: Copies,
 }
 
 impl Node {
-    /// Creates a node. `generation` should be higher than at the previous start; the current time is a good
-    /// choice. If it isn't higher, the node corrects it when the first seed responds.
+    /// Creates a node. Among the identities with one name, the highest `generation` wins, so it should be
+    /// higher than at the previous start. The current time is a good choice. If it isn't higher, the node
+    /// corrects it when the first seed responds.
     pub(super) fn new(settings: Settings, address: SocketAddr, generation: u64, mut rng: SmallRng) -> Self {
         let session = rng.random();
         let has_left = false;
         let identity = Identity::new(&settings.name, address, session, generation, has_left);
+        // `news` gossips the number of each node's latest change to its pipeline list. The SWIM library and
+        // `copies` share it.
         let news = News::new(identity.session);
         let swim_rng = SmallRng::from_rng(&mut rng);
         let swim = Foca::with_custom_broadcast(identity, settings.swim(), swim_rng, Codec, news.clone());
@@ -138,6 +151,7 @@ impl Node {
 
     /// Returns the SWIM library's members, except former identities of this node.
     fn known(&self) -> impl Iterator<Item = &foca::Member<Identity>> {
+        // `key` is a hash of the node's name, so all identities of this node have the same one.
         let own = self.identity().key;
         self.swim.iter_membership_state().filter(move |member| member.id().key != own)
     }
@@ -153,7 +167,10 @@ impl Node {
             return;
         }
         self.standing = Standing::Left;
+        // Give up the attempts to join.
         self.attempts.clear();
+        // SWIM reports a node that leaves as down. So first take an identity with the flag `left`, which
+        // tells the other nodes that this one hasn't crashed.
         let leaving = self.identity().leaving();
         // These calls fail only if a packet can't hold the identity, which the minimum packet size rules out.
         let _ = self.swim.change_identity(leaving, &mut self.effects);
@@ -164,6 +181,8 @@ impl Node {
     /// Tells the cluster that another node has left, as that node would have.
     pub(super) fn dismiss(&mut self, name: &str) {
         let known = self.known().map(foca::Member::id).find(|node| *node.name == *name && !node.left);
+        // `leaving` returns the node's next identity, with the flag `left`. It replaces the current one on
+        // all nodes.
         let Some(left) = known.map(Identity::leaving) else { return };
         let broadcast = true;
         // As in `leave`, this can't fail.
@@ -187,12 +206,15 @@ impl Node {
         let is_round_due = self.round <= now;
         if is_round_due {
             self.round = now + self.settings.gossip_interval;
+            // Retry the attempts to join and look for other nodes. Then announce any change to this node's
+            // pipeline list, and request the other nodes' changes.
             self.join_round();
             self.copy_round();
             self.settle();
         }
-        // The node remembers each sender's packets to detect replays. It can forget them safely only in a new
-        // session, where it rejects all packets for the old one.
+        // To detect replayed packets, `windows` remembers the packet numbers of every sender. If it is full,
+        // start a new session. The node then rejects all packets for the old session, so it can safely forget
+        // their numbers.
         let has_too_many_senders = self.windows.is_full();
         if has_too_many_senders && self.standing == Standing::Member {
             self.change_session();
@@ -206,7 +228,8 @@ impl Node {
         if deadline <= self.now { Some(first.remove()) } else { None }
     }
 
-    /// Handles a packet.
+    /// Handles a packet, and queues any replies for `take_outgoing`. Fails if the packet is refused, for
+    /// example because it is malformed or a replay.
     pub(super) fn receive(
         &mut self,
         source: SocketAddr,
@@ -259,7 +282,8 @@ impl Node {
         Ok(())
     }
 
-    /// Queues a packet for the node with the session `to`, which is 0 in a hello.
+    /// Queues a packet for the node with the session `to`. In a hello, `to` is 0, because the session isn't
+    /// known yet.
     fn send(&mut self, kind: Kind, to: u64, address: SocketAddr, content: &[u8]) {
         self.counter += 1;
         // Greetings have a fixed format, which every release can read.
@@ -269,7 +293,8 @@ impl Node {
         self.outgoing.push((address, head.write(content)));
     }
 
-    /// Performs the actions that the SWIM library has requested.
+    /// Performs the actions that the SWIM library has collected in `effects`: schedules its timers, queues
+    /// its packets, and handles its notifications.
     fn settle(&mut self) {
         while let Some((after, timer)) = self.effects.to_schedule() {
             // This counter gives timers with the same deadline different keys.
@@ -289,7 +314,8 @@ impl Node {
                     // Start keeping a copy of that node's pipeline list.
                     self.copies.begin(node.session);
                 }
-                // The cluster has declared this node dead.
+                // The cluster has declared this node dead. Search for other nodes in the next round, to
+                // rejoin under a new identity.
                 OwnedNotification::Defunct if self.standing == Standing::Member => {
                     self.standing = Standing::Dropped;
                     self.next_search = self.now;
@@ -327,6 +353,8 @@ impl Node {
         let mut identity = current.after(current.generation);
         identity.session = self.rng.random();
         self.windows = Windows::default();
+        // The other nodes keep this node's pipeline list under its session, so its latest change must be
+        // announced again.
         self.copies.change_own(identity.session);
         // As in `leave`, this can't fail.
         let _ = self.swim.change_identity(identity, &mut self.effects);

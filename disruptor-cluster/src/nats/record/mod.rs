@@ -105,8 +105,9 @@ impl Record {
         }
     }
 
-    /// Whether a client may be waiting for this record, although it has no events. A group's acks and a
-    /// service's skips are saved states.
+    /// Whether this record has no events, but a client may still be waiting for it to be replicated. For
+    /// example, a consumer group's acks and a service's skips are stored as saved states, and are answered
+    /// only once they are replicated. A state counts at its last chunk, which completes it.
     pub(crate) fn is_awaited(&self) -> bool {
         match self {
             Self::State(part) => part.is_last(),
@@ -115,6 +116,7 @@ impl Record {
         }
     }
 
+    /// Decodes a JetStream message. Its first two bytes are the format and the compression.
     pub(crate) fn decode(message: &[u8]) -> Result<Self, Error> {
         let damaged = || Error::Record { reason: "it is damaged" };
         let (head, rest) = message.split_at_checked(2).ok_or_else(damaged)?;
@@ -132,11 +134,14 @@ impl Record {
             _ => return Err(Error::Record { reason: "a newer version wrote it, so upgrade this node" }),
         };
         let (mut record, rest) = postcard::take_from_bytes::<Self>(&plain).map_err(|_| damaged())?;
-        // An extension follows an empty progress record. An unknown extension is ignored.
+        // An extension is sent as an empty `Progress` record, followed by the extension's bytes. If those
+        // don't decode, as with a newer version's extension, return the empty record, which has no effect.
         if matches!(&record, Self::Progress(consumers) if consumers.is_empty()) {
             return Ok(postcard::from_bytes(rest).map_or(record, Self::Extension));
         }
         if let Self::Events { first, lengths, bytes } = &mut record {
+            // The events' bytes follow the record. Check that their sequences are neither negative nor
+            // overflow, and that their lengths add up to those bytes.
             let has_sequences = *first >= 0 && first.checked_add(lengths.len() as Sequence + 1).is_some();
             if !has_sequences || lengths.iter().map(|length| *length as usize).sum::<usize>() != rest.len() {
                 return Err(damaged());
@@ -158,6 +163,7 @@ pub(crate) struct Encoder {
 impl Encoder {
     /// Returns the message with the events of a batch.
     pub(crate) fn events(&mut self, batch: &Batch) -> Bytes {
+        // The batch has the offset at which each event ends, and the record needs each event's length.
         let mut begin = 0;
         let length = |&end: &usize| {
             let length = end - begin;
@@ -165,6 +171,7 @@ impl Encoder {
             length as u32
         };
         let lengths = batch.ends().iter().map(length).collect();
+        // Serde skips the field `bytes`. `encode` appends the events' bytes after the record instead.
         self.encode(&Record::Events { first: batch.first(), lengths, bytes: Bytes::new() }, batch.bytes())
     }
 
@@ -172,14 +179,20 @@ impl Encoder {
     pub(crate) fn record(&mut self, record: &Record) -> Bytes {
         match record {
             Record::Extension(extension) => {
+                // Send it after an empty `Progress` record, so that earlier versions, which read only that
+                // record, ignore it.
                 self.encode(&Record::Progress(Vec::new()), &rpc::encode(extension))
             }
             _ => self.encode(record, &[]),
         }
     }
 
+    /// Returns the message with `record`, followed by the raw bytes in `events`. The message is compressed if
+    /// it is large enough, and shrinks.
     fn encode(&mut self, record: &Record, events: &[u8]) -> Bytes {
         let Self { plain, compressed } = self;
+        // Use format 2 only where it is needed, so that a node that knows only format 1 can read all other
+        // records.
         let format = if matches!(record, Record::State(_)) { WITH_STATES } else { FORMAT };
         plain.clear();
         *plain = postcard::to_extend(record, std::mem::take(plain)).expect("memory is the only limit");
@@ -189,6 +202,7 @@ impl Encoder {
             compressed.resize(room.max(compressed.len()), 0);
             let length = lz4_flex::compress_into(plain, compressed).expect("there is enough room");
             if length < plain.len() {
+                // `decode` needs the uncompressed size in front of the compressed data.
                 let size = (plain.len() as u32).to_le_bytes();
                 return [&[format, LZ4], &size[..], &compressed[..length]].concat().into();
             }
@@ -197,15 +211,20 @@ impl Encoder {
     }
 }
 
-/// Splits the message of a [large record](Extension::Events) into records with chunks of `size` bytes,
-/// followed by the empty record that applies them. `end` is the sequence after the message's last event.
+/// Splits an encoded `Record::Events` that is too large for one JetStream message into
+/// [chunks](Extension::Events) of `size` bytes. `end` is the sequence after the message's last event.
+///
+/// The last record returned is an empty `Record::Events` at `end`. It makes a replica join the chunks and
+/// apply their events.
 pub(crate) fn split_events(message: Vec<u8>, end: Sequence, size: usize) -> VecDeque<Record> {
+    // The message is no consumer's state. It is wrapped as one only to reuse the chunks of `StatePart`.
     let all = StatePart::whole(SavedState { consumer: String::new(), next: end, bytes: message });
     let last = Record::Events { first: end, lengths: Vec::new(), bytes: Default::default() };
     all.split(size).map(|part| Record::Extension(Extension::Events(part))).chain([last]).collect()
 }
 
-/// Replaces a batch's events with those of a record that begins at `first`. Events below `from` are left out.
+/// Replaces a batch's events with those of a `Record::Events`, whose fields are `first`, `lengths` and
+/// `bytes`. Events below the sequence `from` are left out.
 pub(crate) fn fill(batch: &mut Batch, first: Sequence, lengths: &[u32], bytes: &[u8], from: Sequence) {
     batch.begin(from.max(first));
     let mut begin = 0;

@@ -1,5 +1,8 @@
 //! Where a replica's files are, whether or not they are open.
 //!
+//! In a *catch-up*, a replica copies the stream's files from the leader. In a *recovery*, an operator makes
+//! the cluster continue after it has lost a majority of its nodes.
+//!
 //! | in the stream's directory | content |
 //! |---|---|
 //! | `raft/checkpoint` | a [`Checkpoint`] |
@@ -42,7 +45,7 @@ pub(crate) struct Site {
     pub(crate) key: Key,
     pub(crate) directory: PathBuf,
     pub(crate) options: Options,
-    /// Until when an operator lets the replica do without what is damaged.
+    /// Until this time, the replica may drop a damaged part that no other replica has.
     gives_up_until: Mutex<Option<Instant>>,
 }
 
@@ -67,7 +70,7 @@ impl Site {
         self.raft().join("partial")
     }
 
-    /// Runs a job that waits for the disk.
+    /// Runs a job that blocks on the disk, without blocking the calling task. The job gets this site.
     pub(crate) fn unblock<T: Send + 'static, F: FnOnce(&Self) -> T + Send + 'static>(
         self: &Arc<Self>,
         job: F,
@@ -88,13 +91,16 @@ impl Site {
     /// letters.
     pub(crate) fn is_partial(&self) -> io::Result<bool> {
         match self.partial_path().try_exists() {
-            // A broken mark counts too, and doesn't keep the replica from opening.
+            // The file system reports damage at the file `raft/partial`. Assume that the file exists, because
+            // returning the error would keep the replica from opening.
             Err(error) if is_broken_file(&error) => Ok(true),
             exists => exists,
         }
     }
 
-    /// For the duration of a recovery, allows the replica to drop a damaged part that no other replica has.
+    /// For the duration of an operator's recovery, allows the replica to drop a damaged part that no other
+    /// replica has. The permission expires by itself, and lasts longer than the recovery waits for the
+    /// replica to open.
     pub(crate) fn let_give_up(&self) {
         *lock(&self.gives_up_until) = Some(Instant::now() + 2 * HEALING_TIME);
     }
@@ -104,7 +110,7 @@ impl Site {
         lock(&self.gives_up_until).is_some_and(|until| Instant::now() < until)
     }
 
-    /// Removes the logs of the ids that the replica had before.
+    /// Removes the Raft logs that the replica wrote under its former ids. `replica` is its current id.
     pub(crate) fn remove_old_logs(&self, replica: ReplicaId) {
         for log in self.logs().iter().filter(|log| !log.ends_with(log_name(replica))) {
             // A log that stays only wastes space.
@@ -118,7 +124,8 @@ impl Site {
         self.try_logs().unwrap_or_default()
     }
 
-    /// Like [`logs`](Self::logs), for a caller that decides about data by the result.
+    /// Like [`logs`](Self::logs), but fails if the logs can't be listed. Use this where mistaking an error
+    /// for "no logs" could lose data.
     pub(crate) fn try_logs(&self) -> io::Result<Vec<PathBuf>> {
         let entries = match fs::read_dir(self.raft()) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),

@@ -1,4 +1,7 @@
 //! openraft's calls to the other replicas.
+//!
+//! A *call* here is a request to another node, and not a service's call. A *history* is the id of a Raft log,
+//! which an operator's recovery replaces with a new one. A *vote*, or `Ballot`, is a term with its leader.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -25,7 +28,7 @@ use crate::raft::formats::types::{
 use crate::raft::storage::log::Log;
 use crate::raft::storage::machine::{Snapshot, SnapshotData};
 
-/// A follower that returns ends the wait, so it can be long.
+/// The pause after a failed call. It may be long, because it ends early when the follower reconnects.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(10));
 const SNAPSHOT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
 
@@ -38,7 +41,7 @@ pub(crate) struct Network {
     /// Called when a reply says that another history has replaced this replica's.
     on_superseded: Arc<dyn Fn() + Send + Sync>,
     acknowledged: Arc<Mutex<BTreeMap<ReplicaId, Acknowledged>>>,
-    /// Its only permit lets a follower trail.
+    /// Has one permit. The follower whose client holds it may trail: it gets its entries with a delay.
     pub(super) trailing: Arc<Semaphore>,
 }
 
@@ -73,6 +76,7 @@ impl Network {
 pub(crate) struct Client {
     pub(super) network: Network,
     target: ReplicaId,
+    /// The id of the target node's data directory, which identifies that node among the peers.
     disk: DiskId,
     backoff: Backoff,
 }
@@ -94,6 +98,7 @@ pub(super) fn unreachable(error: io::Error) -> Unreachable<Types> {
 }
 
 impl Client {
+    /// Returns the link to the target's node, which carries the calls. Fails if that node isn't connected.
     pub(super) fn link(&self) -> io::Result<Arc<Link>> {
         Ok(Arc::clone(&self.network.endpoint.peers.get(self.disk)?.link))
     }
@@ -102,6 +107,8 @@ impl Client {
         link.call(&self.request(message))
     }
 
+    /// Addresses a message to the target replica. The request names this replica's Raft group (`key`) and its
+    /// history, because replicas of different histories must not exchange votes or entries.
     pub(super) fn request(&self, message: Protocol) -> Request {
         let history = self.network.log.state().history;
         Request::Group(self.network.key.clone(), history, Call::Raft(self.target, message))
@@ -111,8 +118,8 @@ impl Client {
         self.send(&*self.link()?, message).await.and_then(|reply| self.check(reply))
     }
 
-    /// Returns the reply, unless it says that this replica's history has been replaced. In that case, calls
-    /// `on_superseded` and fails.
+    /// Returns the reply, unless it says that a newer Raft log has replaced this replica's. In that case,
+    /// this fails, and calls `on_superseded`, which orders the replica to reopen.
     pub(super) fn check(&self, reply: Reply) -> io::Result<Reply> {
         if matches!(reply, Reply::Superseded) {
             (self.network.on_superseded)();
@@ -122,6 +129,7 @@ impl Client {
     }
 
     /// Returns the index after the last entry that the follower has acknowledged under this vote, or 0.
+    /// A later conflict below that index shows that the follower has lost entries.
     pub(super) fn acknowledged(&self, vote: Ballot) -> u64 {
         lock(&self.network.acknowledged)
             .get(&self.target)
@@ -137,6 +145,8 @@ impl Client {
         *known = (*known).max(Acknowledged { vote, next: next_index(last) });
     }
 
+    /// Asks the target replica for its vote. A pre-vote only asks whether it would grant one, and starts no
+    /// term. Every failure is reported to openraft as `Unreachable`.
     async fn ask_for_vote(
         &self,
         request: VoteRequest<Types>,
@@ -154,20 +164,27 @@ impl Client {
         }
     }
 
-    /// Sends a snapshot to the follower, and returns the follower's vote.
+    /// Sends a snapshot to the follower, and returns the follower's vote. The message has only `applied`, the
+    /// state machine's summary, and no events. The follower copies the stream's files itself before it
+    /// replies.
     async fn send_snapshot(&self, vote: Ballot, applied: Applied) -> io::Result<SnapshotResponse<Types>> {
+        // If the follower is away, this waits for it and then fails, so that openraft retries with a current
+        // snapshot.
         self.require_presence().await?;
         let last = applied.last;
         let Reply::Vote(their_vote) = self.call(Protocol::Snapshot { vote, applied }).await? else {
             return Err(unexpected());
         };
-        // A reply with another vote acknowledges no entries.
+        // The follower has accepted the snapshot only if it replies with this leader's vote. Otherwise it has
+        // acknowledged no entries.
         let acknowledged = if their_vote == vote { last } else { None };
         self.acknowledge(vote, acknowledged);
         Ok(SnapshotResponse::new(their_vote.into()))
     }
 
-    /// Succeeds if the follower is present. Otherwise waits until it returns, and then fails.
+    /// Succeeds if the follower is present. Otherwise waits until it returns, and then fails. A follower
+    /// shows that it is present by keeping a request open at its leader, and `watchers` records these
+    /// requests.
     async fn require_presence(&self) -> io::Result<()> {
         let is_present = |all: &BTreeMap<_, Watcher>| all.get(&self.target).is_some_and(Watcher::is_present);
         if is_present(&self.network.watchers.borrow()) {
@@ -213,6 +230,7 @@ impl NetTransferLeader<Types> for Client {
         let vote = (*request.from_leader()).into();
         let last = request.last_log_id().map(|id| (*id).into());
         self.call(Protocol::Transfer { vote, to: *request.to_node_id(), last }).await.map_err(unreachable)?;
+        // The inner result would be the target's refusal. Any reply counts as success here.
         Ok(Ok(()))
     }
 }

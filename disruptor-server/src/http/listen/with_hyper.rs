@@ -39,12 +39,14 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum size of a request's line and headers.
 const MAX_HEAD_BYTES: usize = 64 << 10;
 
-/// The server skips an unread body up to this size, as the fast path does. After a larger one, the response
-/// announces that the connection closes.
+/// If a handler leaves a body unread, the server skips (reads and discards) it up to this size, as the fast
+/// path does. After a larger one, the response announces that the connection closes.
 const MAX_SKIPPED_BYTES: u64 = 32 << 10;
 
-/// Serves a connection with hyper. `begun` holds the bytes that the fast path has already read. Returns
-/// whether the client may still be sending a request that has been answered.
+/// Serves a connection with hyper. `begun` holds the bytes that the fast path has already read.
+///
+/// Returns whether the client may still be sending a request that has been answered. The caller must then
+/// discard that input before it closes the socket, or the client could see a reset instead of the response.
 pub(super) async fn serve_with_hyper<S>(
     begun: Bytes,
     stream: S,
@@ -57,6 +59,8 @@ where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let (rest, writer) = tokio::io::split(stream);
+    // Hyper reads `begun` first, and then the socket. `Input` counts hyper's read buffer against the client's
+    // memory account.
     let input = Input::new(Cursor::new(begun).chain(rest), &app.memory.client(client.address));
     let stream = tokio::io::join(input.clone(), writer);
     let routes = TowerToHyperService::new(router);
@@ -73,7 +77,8 @@ where
     let service = service_fn(|request: Request<Incoming>| {
         let request = state.begin_request(request);
         async move {
-            // Box the rare future, so that the futures of all other requests stay small.
+            // A request from a web page with an allowed `Origin` needs CORS. That is rare, so its future is
+            // boxed to keep the futures of all other requests small.
             let mut response: Response = if guard::has_allowed_origin(app, request.headers()) {
                 Box::pin(cors::serve(request, respond)).await
             } else {
@@ -107,13 +112,15 @@ where
 /// Returns hyper's settings for a connection.
 fn http_builder(app: &App) -> http1::Builder {
     let mut http = http1::Builder::new();
+    // With `half_close`, a client that closes its sending side still gets its response. `limits.pause` is the
+    // setting `read_timeout`.
     http.half_close(true).timer(TokioTimer::new()).header_read_timeout(app.settings().limits.pause.0);
     http.max_header_size(MAX_HEAD_BYTES);
     http
 }
 
-/// If the handler has left a small body unfinished, reads the rest, so that the connection can serve another
-/// request. `status` is that of the handler's response.
+/// If the handler has dropped a small request body before its end, reads and discards the rest, so that the
+/// connection can serve another request. `status` is that of the handler's response.
 #[inline]
 async fn skip_dropped_body(unread: &Unread, status: StatusCode) {
     let Some(body) = unread.take_dropped() else { return };
@@ -140,6 +147,7 @@ struct State<'a, R> {
     connection: &'a Connection,
     /// Completes if the client is too slow to take a response that holds a reservation.
     stalled: Mutex<Option<BoxFuture<'static, ()>>>,
+    /// Whether the latest request has input that hasn't been read.
     unread: Unread,
     /// Whether the latest request is a GET.
     is_get: AtomicBool,
@@ -161,17 +169,22 @@ impl<'a, R: AsyncRead + Unpin> State<'a, R> {
     fn begin_request(&self, request: Request<Incoming>) -> Request<Body> {
         // Relaxed: only this connection's task uses the flag.
         self.is_get.store(*request.method() == Method::GET, Ordering::Relaxed);
+        // Cancel the conditions for closing the connection that the previous request has set.
         self.connection.begin_request();
+        // `input` reserves memory for an incomplete head. The next bytes are the body, whose memory the
+        // handler counts.
         self.input.expect_head(false);
         let is_small = request.body().size_hint().exact().is_some_and(|bytes| bytes <= MAX_SKIPPED_BYTES);
-        // Skipping a body means reading it. With `Expect`, that would ask the client for an unwanted body.
+        // If the handler drops a small body, the server skips it by reading it to its end. With `Expect:
+        // 100-continue`, that read would ask the client to send a body that nobody wants.
         let may_skip = is_small && !request.headers().contains_key(EXPECT);
         let mut request = request.map(|body| self.unread.watch(body, may_skip));
         request.extensions_mut().insert(self.connection.clone());
         request
     }
 
-    /// Prepares the connection for what follows a response, just before that response is sent.
+    /// Runs just before a response is sent. Tells `input` whether the next bytes are a request's head, for
+    /// which it must reserve memory, and may start a timeout for sending the response.
     fn begin_response(&self, response: &mut Response) {
         let is_streamed = response.body().size_hint().exact().is_none();
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
@@ -191,14 +204,17 @@ impl<'a, R: AsyncRead + Unpin> State<'a, R> {
     /// If the request's body wasn't read to its end, the response says that the connection closes.
     fn end_request(&self, response: &mut Response) {
         self.input.expect_head(true);
-        // The request is over, so a loss of its permission must no longer close the connection.
+        // A request may have set the connection to close if the request loses its permission. Cancel that,
+        // because a proxy may reuse the connection for requests with other tokens.
         self.connection.keep_open();
         if self.unread.get() {
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         }
     }
 
-    /// If a response holds reserved memory, limits how long the client may take to receive it.
+    /// If a response holds reserved memory, limits how long the client may take to receive it. Such a
+    /// response has the extension `Unsent`. `poll_end` polls the timeout that is stored here, and ends the
+    /// connection when it expires.
     fn limit_time_to_receive(&self, response: &Response) {
         if let Some(unsent) = response.extensions().get::<body::Unsent>() {
             let stalled = unsent.clone().stalled(self.app.settings().limits.pause.0);
@@ -207,6 +223,10 @@ impl<'a, R: AsyncRead + Unpin> State<'a, R> {
     }
 
     /// Lets hyper serve the connection. Is ready once the connection is over, or the server stops.
+    ///
+    /// The connection is also over if the client has disconnected from a streaming response (`is_abandoned`),
+    /// or is too slow to receive a response (`is_stalled`). `is_stopping` registers no waker: this task has
+    /// already subscribed to the shutdown, before it began to serve.
     fn poll_end(
         &self,
         served: Pin<&mut impl Future<Output = hyper::Result<()>>>,

@@ -1,5 +1,7 @@
 //! Makes the connections of a thread take each step together: all their requests enter the log before its sync
 //! starts, and all responses are built before the first is sent. A connection that is alone never waits.
+//!
+//! A *turn* is one chance for the thread's other ready tasks to run, while this connection's task yields.
 
 use std::cell::Cell;
 use std::pin::pin;
@@ -7,7 +9,7 @@ use std::task::{Context, Poll};
 
 use disruptor_engine::{Cork, corked};
 
-/// How often a sync waits for one more turn of the other connections, if the last turn has brought requests.
+/// The maximum number of turns for which a sync is delayed.
 const MAX_TURNS: u32 = 8;
 
 thread_local! {
@@ -17,7 +19,7 @@ thread_local! {
 
 #[derive(Default)]
 pub(super) struct Gather {
-    /// The thread's count when this connection last looked at it.
+    /// The value of `REQUESTS` when this connection last read it.
     seen: u32,
     /// Whether other connections had started requests when this one started its latest.
     has_company: bool,
@@ -28,8 +30,9 @@ pub(super) struct Gather {
 }
 
 impl Gather {
-    /// Calls `advance`, which serves the connection. While this connection is delaying a sync, it may return
-    /// `Pending` instead, so that the other connections get another turn to add their events to that sync.
+    /// Calls `advance`, which serves the connection. If this connection is delaying a sync of the journal,
+    /// this may skip `advance` and yield instead, so that the other connections can add their events to that
+    /// sync.
     pub(super) fn poll<T>(
         &mut self,
         context: &mut Context<'_>,
@@ -47,14 +50,16 @@ impl Gather {
         self.advance_and_delay_sync(context, advance)
     }
 
-    /// Calls `advance`. If that publishes events and then waits while other connections are active, this
-    /// delays the sync of the events, so that the others' events can share it.
+    /// Calls `advance`. If it publishes events and returns `Pending`, and other connections are active, the
+    /// sync of those events is delayed so that the others' events can share it. The task is woken after the
+    /// others have run, and `poll` then decides whether the sync may start.
     fn advance_and_delay_sync<T>(
         &mut self,
         context: &mut Context<'_>,
         advance: impl FnOnce(&mut Self, &mut Context<'_>) -> Poll<T>,
     ) -> Poll<T> {
-        // `corked` holds back the sync of what `advance` publishes, until `delayed_sync` is dropped.
+        // `corked` holds back the sync of what `advance` publishes, until `delayed_sync` is dropped. Unless
+        // it is stored below, that happens when this function returns.
         let (polled, delayed_sync) = corked(|| advance(self, context));
         if delayed_sync.is_some() && self.has_company && polled.is_pending() {
             self.delayed_sync = delayed_sync;
@@ -67,14 +72,14 @@ impl Gather {
     /// Counts a request that this connection has started, and notes whether other connections are active.
     pub(super) fn count_request(&mut self) {
         self.has_company = self.have_others_started();
-        // That call has set `seen` to the thread's count. Add this request to both, so that it doesn't look
-        // like another connection's later.
+        // `have_others_started` has set `seen` to the value of `REQUESTS`. Add this request to both, so that
+        // it isn't later mistaken for another connection's.
         self.seen = self.seen.wrapping_add(1);
         REQUESTS.set(self.seen);
     }
 
-    /// Whether the task should return `Pending`, so that the other active connections run first. If so, this
-    /// has already scheduled the task's next wake-up.
+    /// Whether the task should return `Pending` before it sends its responses, so that the other active
+    /// connections can build theirs first. If so, this has already scheduled the task's next wake-up.
     pub(super) fn gives_way(&self, context: &mut Context<'_>) -> bool {
         if self.has_company {
             wake_after_others(context);
@@ -82,7 +87,7 @@ impl Gather {
         self.has_company
     }
 
-    /// Whether other connections have started requests since this one last read the thread's count.
+    /// Whether other connections have started requests since the last call. This updates `seen`.
     fn have_others_started(&mut self) -> bool {
         let before = self.seen;
         self.seen = REQUESTS.get();

@@ -1,5 +1,9 @@
 //! Indexes that save a scan from comparing every new file with every other file. A lookup may return false
 //! positives, so the caller still checks each candidate.
+//!
+//! A *scan* lists the input's files, and an `Entry` is a file that it has found. A `Known` is what the input
+//! has stored about a file that it has seen before. Its `head` is the length and the SHA-256 of that file's
+//! first bytes. Lookups return indices into the list of entries or of known files.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -11,7 +15,8 @@ use super::entry::Entry;
 use super::known::Known;
 use crate::auth::digest;
 
-/// The indices of known files by their names and origins.
+/// The indices of known files, by their current names and by their origins. An origin is the name under which
+/// a file was first found.
 #[derive(Debug, Default)]
 pub(super) struct Names(HashMap<String, Vec<usize>>);
 
@@ -38,11 +43,12 @@ impl Names {
     }
 }
 
-/// The indices of a scan's entries, keyed by each entry's first bytes. An unreadable entry has no bytes, so
-/// every lookup returns it as a candidate.
+/// The indices of a scan's entries, keyed by each entry's first bytes. An unreadable entry has an empty key,
+/// so `alike` always returns it as a candidate.
 #[derive(Debug)]
 pub(super) struct Starts {
     entries: BTreeMap<Vec<u8>, Vec<usize>>,
+    /// The lengths of the keys of `entries`.
     lengths: BTreeSet<usize>,
     /// For each prefix length that has been looked up: the entries, keyed by the hash of their prefix of that
     /// length.
@@ -58,8 +64,9 @@ impl Starts {
         Self { lengths: entries.keys().map(Vec::len).collect(), entries, heads: RefCell::default() }
     }
 
-    /// Returns the sorted indices of the entries whose first bytes are a prefix of `start`, or begin with
-    /// `start`.
+    /// Given the first bytes of a file in `start`, returns the sorted indices of the entries that may be
+    /// copies of that file. A copy may be shorter or longer, so either its first bytes are a prefix of
+    /// `start`, or `start` is a prefix of them.
     pub(super) fn alike(&self, start: &[u8]) -> Vec<usize> {
         let mut alike: Vec<usize> = Vec::new();
         // The entries whose bytes are a shorter prefix of `start`.
@@ -105,7 +112,8 @@ pub(super) struct Missing {
     names: Names,
     /// The files, keyed by the length and the hash of their heads.
     heads: BTreeMap<usize, HashMap<String, Vec<usize>>>,
-    /// The files that may still reappear, by the checksum of their first block.
+    /// The files that may still reappear, by the checksum of their first block. A fingerprint has that
+    /// checksum as its `beginning`.
     beginnings: HashMap<u32, Vec<usize>>,
 }
 
@@ -138,8 +146,8 @@ impl Missing {
                 candidates.extend(same_head);
             }
         }
-        // For an entry that doesn't match the input's path, such as a rotated file, an equal first block is
-        // enough.
+        // `is_named` means that the entry matches the input's path. For any other entry, such as a rotated
+        // file, an equal first block is enough to make a candidate.
         if !entry.is_named()
             && let Some(same_first_block) = self.beginnings.get(&fingerprint.beginning())
         {

@@ -38,6 +38,8 @@ use super::feed::Feed;
 use super::{Context, Kind, Sources, reading};
 
 impl Kind for FileInput {
+    /// Returns the errors in the input's definition: in its path, and in its CSV options. `sources` has the
+    /// directories that the operator lets inputs read.
     fn check(&self, sources: &Sources) -> Vec<Problem> {
         let mut problems = Vec::new();
         if let Err(reason) = check_path(Path::new(&self.path)) {
@@ -63,7 +65,7 @@ impl Kind for FileInput {
     }
 }
 
-/// Returns an error if `path` is neither a valid file path nor a valid pattern.
+/// Fails unless `path` ends in a file name, which may be a glob pattern such as `orders-*.csv`.
 fn check_path(path: &Path) -> Result<(), &'static str> {
     let name = path.file_name().and_then(|name| name.to_str()).ok_or("the path has no file name")?;
     Pattern::new(name).map_err(|error| error.msg)?;

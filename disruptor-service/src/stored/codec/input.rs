@@ -20,7 +20,8 @@ pub(crate) fn encode_input<'b, D: Declaration>(
     InputChecker::<D>::new().encode(buffer, input)
 }
 
-/// Returns true if this build decodes both to the same input, apart from the order in maps and hash sets.
+/// Whether this build decodes both byte strings to the same input. The order of the items in maps and hash
+/// sets doesn't matter.
 pub(crate) fn is_same_input<D: Declaration>(one: &[u8], other: &[u8]) -> bool {
     if one == other {
         return true;
@@ -33,12 +34,14 @@ pub(crate) fn is_same_input<D: Declaration>(one: &[u8], other: &[u8]) -> bool {
     catch(compare).unwrap_or(false)
 }
 
-/// Decodes an input, and encodes it again so that equal inputs give equal bytes. Returns `None` if either
-/// step fails.
+/// Decodes an input, and returns its fingerprint: bytes that are equal for equal inputs, whatever the order
+/// in their maps and hash sets. Returns `None` if decoding or encoding fails.
 fn fingerprint_of<D: Declaration>(bytes: &[u8]) -> Option<Vec<u8>> {
     let mut checker = InputChecker::<D>::new();
     let mut buffer = EncodeBuffer::new();
+    // `checked` limits the stack that decoding a deeply nested binary input may use.
     let input = checked(|| checker.decode(bytes)).ok()?;
+    // In this mode, the generated `encode` writes the fingerprint instead of the value.
     in_mode(Mode::Fingerprint, || buffer.encode(input).map(<[u8]>::to_vec)).ok()
 }
 
@@ -63,9 +66,11 @@ fn fields_set_in(json: &[u8]) -> Option<BTreeSet<String>> {
     Some(paths)
 }
 
-/// Adds to `paths` the path of each field in `value`, unless the field holds a usual default: null, false,
-/// zero or an empty string. A path has no indices of arrays, because an array may be a set, which has no
-/// order.
+/// Adds to `paths` the path of each field in `value` that is set, such as `input.order.limit`. A field with a
+/// usual default (null, false, zero or an empty string) counts as not set.
+///
+/// The items of an array all get the array's path, without an index, because the array may be a set, which
+/// has no order.
 fn collect_fields(value: &Value, path: &str, paths: &mut BTreeSet<String>) {
     match value {
         Value::Object(fields) => {
@@ -88,7 +93,8 @@ fn collect_fields(value: &Value, path: &str, paths: &mut BTreeSet<String>) {
     }
 }
 
-/// Checks any number of inputs with at most one scratch event.
+/// Checks that inputs can be decoded. It decodes them all into one scratch event, which it creates on first
+/// use.
 pub(crate) struct InputChecker<D: Declaration> {
     scratch: Option<D::Event>,
 }
@@ -98,7 +104,8 @@ impl<D: Declaration> InputChecker<D> {
         Self { scratch: None }
     }
 
-    /// Like [`encode_input`].
+    /// Encodes an input, and makes sure that the bytes can be decoded again. Otherwise says why the input
+    /// can't be stored.
     #[inline]
     pub(crate) fn encode<'b>(
         &mut self,
@@ -117,9 +124,12 @@ impl<D: Declaration> InputChecker<D> {
 
     /// Checks that the bytes decode as an input.
     pub(crate) fn check(&mut self, bytes: &[u8]) -> Result<(), String> {
+        // Any bytes are a valid `Vec<u8>`.
         if TypeId::of::<D::Input>() == TypeId::of::<Vec<u8>>() {
             return Ok(());
         }
+        // `catch` turns a panic into its description. `checked` limits the stack that decoding a deeply
+        // nested binary input may use.
         match catch(|| checked(|| self.decode(bytes).map(drop))) {
             Ok(Ok(())) => Ok(()),
             Ok(Err(error)) => Err(refuse(format_args!("its `Decode` rejects its bytes: {error}"))),
@@ -141,31 +151,35 @@ struct Encoded<'b> {
     is_known_to_decode: bool,
 }
 
-/// Encodes an input, with the checks that an `encode` from this crate's macros does by itself. An error or a
-/// panic becomes the reason why the input can't be stored.
+/// Encodes an input inside `checked`. There, an `encode` that this crate's macros have generated fails unless
+/// the value would read back the same. A hand-written `encode` has no such check. An error or a panic becomes
+/// the reason why the input can't be stored.
 #[inline]
 fn encode_checked<'b, D: Declaration>(
     buffer: &'b mut EncodeBuffer,
     input: &D::Input,
 ) -> Result<Encoded<'b>, String> {
-    // An `encode` whose check passes leaves its type's name in this thread-local.
+    // An `encode` whose check passes leaves its type's name in this thread-local. Clear any earlier name.
     LAST_CHECKED.set("");
     let bytes = match catch(|| checked(|| buffer.encode(input))) {
         Ok(Ok(bytes)) => bytes,
         Ok(Err(error)) => return Err(refuse(error)),
         Err(panic) => return Err(refuse(format_args!("its encoder {panic}"))),
     };
-    // Another name means that the check covered just a field of the input, or that there was none.
+    // Another type's name means that only a field of the input was checked. An empty name means that nothing
+    // was checked.
     let is_known_to_decode = LAST_CHECKED.get() == type_name::<D::Input>();
     Ok(Encoded { bytes, is_known_to_decode })
 }
 
-/// Returns true for the types that the journal encodes itself, whose values need no check.
+/// Whether `T` is one of the types whose encoding the journal's crate implements. Every value of these types
+/// can be decoded again, so it needs no check.
 #[inline]
 fn always_reads_back<T: 'static>() -> bool {
     macro_rules! is_one_of {
         ($($type:ty),*) => { $(TypeId::of::<T>() == TypeId::of::<$type>())||* };
     }
+    // Byte arrays are recognized by their name, because each length has its own `TypeId`.
     is_one_of!(Vec<u8>, String, u8, u16, u32, u64, u128, i8, i16, i32, i64, i128, f32, f64)
         || type_name::<T>().starts_with("[u8; ")
 }

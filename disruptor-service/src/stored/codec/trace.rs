@@ -1,4 +1,5 @@
-//! What a value holds in each of its fields. It is recorded only to explain why the value was refused.
+//! A trace records what a value holds in each of its fields. A value is refused if it wouldn't read back as
+//! it was written, and its trace serves only to name the faulty field in the error message.
 
 use std::collections::BTreeMap;
 
@@ -14,8 +15,9 @@ pub struct Trace {
 /// All values with one path.
 #[derive(Debug, Default)]
 pub(super) struct Field {
-    /// The sum of the values' fingerprints.
+    /// The sum of the values' hashes.
     pub(super) sum: u64,
+    /// How many of the values are a `Some`.
     pub(super) somes: u64,
     pub(super) has_non_finite: bool,
     pub(super) has_number_keys: bool,
@@ -28,8 +30,10 @@ pub(super) struct Difference<'a> {
 }
 
 impl Trace {
-    /// Appends `step` to the path, and returns the path's former length. A step is a field's name, or `[]`
-    /// for the elements of a collection. Without a step, the path stays as it is.
+    /// Appends `step` to the path. A step is a field's name, or `[]` for the elements of a collection.
+    /// Without a step, the path stays as it is.
+    ///
+    /// Returns the path's former length, to which the caller truncates the path when it leaves the field.
     #[cold]
     pub(super) fn enter(&mut self, step: Option<&str>) -> usize {
         let former_length = self.path.len();
@@ -50,12 +54,16 @@ impl Trace {
         self.fields.entry(self.path.clone()).or_default()
     }
 
+    /// Returns the paths of the fields for which `has` is true.
     pub(super) fn paths(&self, has: impl Fn(&Field) -> bool) -> impl Iterator<Item = &str> {
         self.fields.iter().filter(move |(_, field)| has(field)).map(|(path, _)| path.as_str())
     }
 
-    /// Returns the longest path at which this trace of a written value differs from `read`, the trace of the
-    /// value that was read back. The path is empty if no difference is found.
+    /// Compares this trace of a written value with `read`, the trace of the value that was read back. Returns
+    /// the longest path at which they differ, or an empty path if no difference is found.
+    ///
+    /// A differing field makes the values that contain it differ too, so the longest path is the most
+    /// precise.
     pub(super) fn difference(&self, read: &Self) -> Difference<'_> {
         let mut longest = Difference::default();
         for (path, as_written) in &self.fields {
@@ -63,7 +71,8 @@ impl Trace {
             let Some(as_read) = read.fields.get(path) else { continue };
             let differs = as_read.sum != as_written.sum;
             if differs && path.len() >= longest.path.len() {
-                // The field has lost a `Some` if fewer of them were read than written.
+                // JSON stores a value such as `Some(None)` as `null`, which reads back as `None`. The error
+                // message has its own advice for that case.
                 longest = Difference { path, has_lost_some: as_read.somes < as_written.somes };
             }
         }
