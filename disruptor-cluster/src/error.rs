@@ -170,7 +170,8 @@ pub enum Error {
 /// A service stores its snapshots as the saved states of consumers with this prefix.
 pub(crate) const SNAPSHOT_NOTE_PREFIX: &str = "_note-snapshot-";
 
-/// Names the owner of a saved state. Users don't know the names of a service's snapshots.
+/// Names the owner of a saved state, for an error message. A service's snapshot is stored under an internal
+/// consumer name that users don't know, so its owner is called "the service".
 fn describe_owner(consumer: &str) -> String {
     match consumer.starts_with(SNAPSHOT_NOTE_PREFIX) {
         true => "the service".to_owned(),

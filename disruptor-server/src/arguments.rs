@@ -131,6 +131,7 @@ impl Builder {
         if joins_cluster {
             let given =
                 ClusterSettings { node, bind: cluster_bind, seeds: seed, nats, ..ClusterSettings::default() };
+            // Merge field by field: the builder's settings fill in what the flags leave unset.
             self.cluster = Some(given.or(self.cluster.unwrap_or_default()));
         }
         self.traces = traces_url(traces).or(self.traces);
@@ -185,6 +186,7 @@ impl Builder {
             return ExitCode::from(2);
         };
         let data = data.as_ref().unwrap_or(&self.data);
+        // A service is stored as two pipelines. Pass the stream directories of its log and of its outputs.
         backend.replay(data.join(name).join(STREAM), data.join(outputs_name(name)).join(STREAM), state_at)
     }
 }

@@ -1,4 +1,7 @@
 //! Clusters in a simulated network, with simulated time.
+//!
+//! A node's *number* is its index in `Network::nodes`, and determines its address. A *pass* is one run of a
+//! node's timers. A node's own clock is the network's time minus the node's `slept`.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -82,7 +85,10 @@ impl Network {
         }
     }
 
+    /// Creates the `Node` for a new process, without adding it to the network.
     fn start(&mut self, number: usize, settings: Settings) -> Node {
+        // Of two identities with one name, the higher generation wins. Using the time makes a restarted node
+        // replace its former self.
         let generation = u64::try_from(self.now.as_millis()).unwrap();
         Node::new(settings, address(number), generation, SmallRng::from_rng(&mut self.rng))
     }
@@ -103,6 +109,7 @@ impl Network {
     /// Starts another process at the address of a node.
     fn restart(&mut self, number: usize, settings: Settings) {
         self.nodes[number] = self.start(number, settings);
+        // The new process's clock starts at zero.
         self.slept[number] = self.now;
         self.dead[number] = false;
         self.passes[number] = Duration::MAX;
@@ -127,12 +134,14 @@ impl Network {
         self.run_until("nodes miss others", |network| network.are_complete(0..count));
     }
 
-    /// Adds nodes that all know each other.
+    /// Adds nodes that all know each other from the start, without simulating how they join.
     fn complete(&mut self, count: usize) {
         for number in 0..count {
             self.add(settings(number));
         }
         let members: Vec<Identity> = self.nodes.iter().map(|node| node.identity().clone()).collect();
+        // Each node needs a copy of every other node's list of pipelines. All lists are empty, so one copy
+        // serves for all. `part` encodes the whole list in at most 1,000 bytes.
         let about = About { http: None, version: "1.0".into() };
         let mut copy = Copied::default();
         copy.apply(&Services::new(about).part(Ask { have: 0, removed: 0 }, 1_000)).unwrap();
@@ -143,11 +152,14 @@ impl Network {
         (0..count).for_each(|number| self.plan_pass(number));
     }
 
+    /// Schedules an event. The counter `self.event` orders events that have the same time.
     fn plan(&mut self, at: Duration, event: Event) {
         self.event += 1;
         self.events.insert((at, self.event), event);
     }
 
+    /// Schedules a pass for the node's next deadline, unless one is scheduled by then already. A later pass
+    /// that was scheduled before stays in `events`, and `run` skips it.
     fn plan_pass(&mut self, number: usize) {
         let next = (self.nodes[number].next_deadline() + self.slept[number]).max(self.now);
         if next < self.passes[number] {
@@ -156,7 +168,8 @@ impl Network {
         }
     }
 
-    /// Sends a node's outgoing packets, and schedules its next timer.
+    /// Sends a node's outgoing packets, and schedules its next pass. A packet is dropped between partitions,
+    /// or at random. The size check adds `SEAL_BYTES`, which a real node adds to authenticate a packet.
     fn settle(&mut self, from: usize) {
         for (to, packet) in self.nodes[from].take_outgoing() {
             assert!(
@@ -177,6 +190,7 @@ impl Network {
         self.plan_pass(from);
     }
 
+    /// Advances the simulated time by `time`, and handles the events that are due until then.
     fn run(&mut self, time: Duration) {
         let end = self.now + time;
         while let Some(entry) = self.events.first_entry()
@@ -209,7 +223,8 @@ impl Network {
         self.now = end;
     }
 
-    /// Advances in steps of 100 ms until the condition holds, and returns the elapsed time.
+    /// Advances in steps of 100 ms until the condition holds, and returns the elapsed time. After ten
+    /// simulated minutes, it panics with `what`, which says what is wrong if the condition never holds.
     fn run_until(&mut self, what: &str, mut holds: impl FnMut(&mut Self) -> bool) -> Duration {
         let begin = self.now;
         while !holds(self) {
@@ -226,6 +241,7 @@ impl Network {
         }
     }
 
+    /// Returns the state in which the node `seen_by` sees the node `number`, or `None` if it doesn't know it.
     fn state(&self, seen_by: usize, number: usize) -> Option<State> {
         let key = self.nodes[number].identity().key;
         self.nodes[seen_by].others().find(|(node, _)| node.key == key).map(|(_, state)| state)

@@ -1,4 +1,10 @@
 //! The leader's view of the other replicas: how far each has synced, and which are voters.
+//!
+//! The *log* is the replicated log in JetStream. It consists of *records*, whose numbers are distinct from
+//! the events' sequences. A *term* is one leader's time in office. An *ack* is a standby's report of what it
+//! has synced. A `Roster` lists the voters, each with its node's name and its *instance*, which is the id of
+//! the replica's directory. A vote belongs to that directory ("disk"), because a node with an emptied disk no
+//! longer has what it once confirmed.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,14 +27,16 @@ struct Peer {
     appeared: Appearance,
     /// When the replica was last caught up, or last made progress.
     kept_up: Instant,
-    /// The most that it has acknowledged. A replica that fails and reopens gets there again and again.
+    /// The highest `next` that it has acknowledged. Only exceeding this counts as progress, because a replica
+    /// that keeps failing and reopening reports the same sequences again and again.
     furthest: Option<Sequence>,
 }
 
 impl Peer {
-    /// Whether this replica may take over another replica's vote.
+    /// Whether this replica may take over the vote of a voter that has the same name or the same disk.
     fn may_inherit(&self, lease: Duration, now: Instant) -> bool {
-        // The old voter may have confirmed any record that the log had when this replica appeared.
+        // The old voter may have confirmed any record that the log had when this replica appeared, so this
+        // replica must have all of those records.
         let has_all_records = self.ack.log >= self.appeared.log;
         // Without a delay, two running nodes with one name would keep taking the vote from each other.
         let min_age = lease / 2;
@@ -78,6 +86,7 @@ impl Voters {
     /// event, and `log` is the number of its last record.
     pub(super) fn handle_ack(&mut self, ack: Ack, next: Sequence, log: u64, now: Instant) {
         let mut peer = self.sender_of(ack, log, now);
+        // A standby keeps up if it gets further than ever before, or if it has nothing left to fetch.
         let has_progressed = peer.ack.next > peer.furthest;
         let has_all_events = peer.ack.next >= Some(next);
         if peer.ack.term == self.term && (has_progressed || has_all_events) {
@@ -87,7 +96,7 @@ impl Voters {
         self.peers.insert(peer.ack.node.clone(), peer);
     }
 
-    /// Returns what is known about the sender of `ack`, with that as its last ack. `log` is the number of the
+    /// Returns the updated `Peer` for the sender of `ack`, without storing it. `log` is the number of the
     /// log's last record.
     fn sender_of(&self, ack: Ack, log: u64, now: Instant) -> Peer {
         match self.peers.get(&ack.node) {
@@ -105,8 +114,8 @@ impl Voters {
         self.since = now;
     }
 
-    /// Returns the standby that holds the vote of the name `node`. Returns `None` for the leader's own name,
-    /// if that node has sent no ack, or if the replica there isn't the one that has the vote.
+    /// Returns the standby that holds the vote of the name `node`. Returns `None` in three cases: `node` is
+    /// the leader, `node` has sent no ack, or the replica on `node` isn't the one that has the vote.
     fn holder(&self, voters: &Roster, node: &str) -> Option<&Peer> {
         self.peers.get(node).filter(|peer| node != self.own && voters.has(node, peer.ack.instance))
     }
@@ -119,6 +128,7 @@ impl Voters {
         let acks = peers.map(|peer| &peer.ack).filter(|ack| ack.term == self.term);
         let own = voters.has(&self.own, Some(self.instance)).then_some(own);
         let mut values: Vec<T> = acks.filter_map(of).chain(own).collect();
+        // With a majority of N, the Nth highest value is the greatest that N voters have reached.
         values.sort_unstable();
         values.into_iter().rev().nth(majority(voters.len()) - 1)
     }
@@ -136,12 +146,15 @@ impl Voters {
         self.reached(voters, next, |ack| Some(ack.next?.min(next)))
     }
 
-    /// Whether a majority has applied the record with this number. `own` is the leader's last record.
+    /// Whether a majority has applied the record with this `number`. `own` is the leader's last record.
     pub(super) fn has_record(&self, voters: &Roster, own: u64, number: u64) -> bool {
+        // A standby counts only once its ack has a `next`, which means that it has all the events that the
+        // leader had when it was elected.
         self.reached(voters, own, |ack| ack.next.map(|_| ack.log)) >= Some(number)
     }
 
-    /// Whether this voter hasn't kept up for longer than `timeout`.
+    /// Whether more than `timeout` has passed since this voter was last caught up or made progress. For a
+    /// voter that has sent no ack, the time counts from `self.since`. The leader itself never lapses.
     fn has_lapsed(&self, voters: &Roster, node: &str, timeout: Duration, now: Instant) -> bool {
         let kept_up = self.holder(voters, node).map_or(self.since, |peer| peer.kept_up.max(self.since));
         node != self.own && now - kept_up > timeout
@@ -159,8 +172,9 @@ impl Voters {
         (voters.len() - lapsed.len() < majority(voters.len())).then_some(lapsed)
     }
 
-    /// Returns the voters whose disks are full apart from their reserve, if a majority needs any of them. The
-    /// result is empty if the voters that have room and keep up form a majority.
+    /// Returns the voters with full disks, if no majority can be formed without them. A disk counts as full
+    /// once only its reserved space is left. The result is empty if the voters that have room and keep up
+    /// form a majority.
     pub(super) fn needed_full(
         &self,
         voters: &Roster,
@@ -170,7 +184,7 @@ impl Voters {
     ) -> Vec<String> {
         let is_full = |node: &&String| match self.holder(voters, node) {
             Some(peer) => peer.ack.uses_reserve,
-            // Of the voters without an ack, only the leader can be known to be full.
+            // The voter is the leader, or it has sent no ack and so isn't known to be full.
             None => is_leader_full && **node == self.own,
         };
         let is_able = |node: &&String| !is_full(node) && !self.has_lapsed(voters, node, timeout, now);
@@ -186,12 +200,14 @@ impl Voters {
         self.peers.values().filter(is_present).map(|peer| &peer.ack)
     }
 
-    /// Whether a voter or another running replica is of an earlier version.
+    /// Whether a voter or another running replica may run an earlier release of this software. Such a release
+    /// is recognised by its acks, which have no `instance`.
     pub(super) fn has_earlier_version(&self, voters: &Roster, lease: Duration, now: Instant) -> bool {
         voters.has_earlier_version() || self.present(lease, now).any(|ack| ack.instance.is_none())
     }
 
-    /// Returns the replica that could take over soonest.
+    /// Returns the replica that could take over soonest: the one with the most events, among those that can
+    /// lead and have caught up with this term.
     pub(super) fn successor(&self, lease: Duration, now: Instant) -> Option<String> {
         let able = self.present(lease, now).filter(|ack| ack.term == self.term && ack.can_lead);
         able.filter(|ack| ack.next.is_some()).max_by_key(|ack| ack.next).map(|ack| ack.node.clone())
@@ -209,6 +225,7 @@ impl Voters {
         if let Some(gone) = self.voter_to_remove(voters, lease, now) {
             return Some(voters.clone().without(gone));
         }
+        // The leader adds itself before any other replica, if the roster lacks its name or its instance.
         let records_leader = voters.records(&self.own, Some(self.instance));
         if !records_leader {
             return Some(voters.clone().with(&self.own, Some(self.instance)));
@@ -220,7 +237,8 @@ impl Voters {
     /// Returns the first voter that is leaving, or has lagged for too long.
     fn voter_to_remove<'a>(&self, voters: &'a Roster, lease: Duration, now: Instant) -> Option<&'a str> {
         let max_lag = match voters.len() {
-            // One or two voters need no majority, so the leader can soon continue alone.
+            // With one or two voters, no majority is required. So the other voter is removed after one lease,
+            // and the leader continues alone.
             ..MIN_QUORUM_VOTERS => Some(lease),
             // Lag never removes one of exactly three, because two would no longer require a majority.
             MIN_QUORUM_VOTERS => None,
@@ -243,7 +261,7 @@ impl Voters {
     fn admit(&self, voters: &Roster, ack: &Ack, lease: Duration, now: Instant) -> Option<Roster> {
         let node = ack.node.as_str();
         let peer = &self.peers[node];
-        // The roster has this replica's name, but not yet the `instance` that identifies its disk.
+        // The replica already votes by its name, but the roster has no `instance` for it yet. Record that.
         if voters.has(node, ack.instance) {
             return Some(voters.clone().with(node, ack.instance));
         }
@@ -273,12 +291,14 @@ impl Voters {
         let Some(name) = voters.former_name(&peer.ack.node, peer.ack.instance) else {
             return Newcomer::Unrelated;
         };
-        // If `peer` has been silent since that voter appeared, it is just the voter under its old name.
+        // If `peer` has been silent since that voter appeared, the two are one replica. It was renamed, it
+        // already votes under its new name, and `peer` is only its last ack under the old name.
         let voter_came_later = self.peers.get(name).is_some_and(|voter| voter.appeared.at >= peer.heard);
         if voter_came_later {
             return Newcomer::OldAck;
         }
-        // If both run at the same time, `peer` must have a copy of the disk.
+        // If the voter was heard after `peer` appeared, both run at once, so `peer` has a copy of the disk.
+        // Otherwise `peer` is that voter under a new name.
         let voter_still_runs =
             name == self.own || self.holder(voters, name).is_some_and(|voter| voter.heard > peer.appeared.at);
         if voter_still_runs { Newcomer::Cloned } else { Newcomer::RenamedFrom(name) }

@@ -23,6 +23,7 @@ pub fn move_aside(directory: &Path) -> io::Result<PathBuf> {
     let mut seconds = earliest_seconds(directory)?;
     let path_at = |seconds: u64| parent.join(format!("{prefix}{seconds}"));
     let mut aside = path_at(seconds);
+    // An earlier move may have taken the name, for example in the same second.
     while aside.exists() {
         seconds += 1;
         aside = path_at(seconds);
@@ -47,7 +48,8 @@ pub fn moved_aside(directory: &Path) -> Vec<PathBuf> {
     try_moved_aside(directory).unwrap_or_default()
 }
 
-/// Like [`moved_aside`], for a caller that decides about data by the result.
+/// Like [`moved_aside`], but reports a failed listing. Use this if mistaking a failure for an empty list
+/// could lose data.
 ///
 /// # Errors
 /// Returns the OS error if the directory's parent exists, and can't be listed.
@@ -62,7 +64,7 @@ pub fn try_moved_aside(directory: &Path) -> io::Result<Vec<PathBuf>> {
     for entry in entries {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
-        // An operator's archive or copy may have a name that begins in the same way.
+        // Skip an operator's archives and copies, such as `NAME.aside-1.tar.gz` or `NAME.aside-1.copy`.
         let is_aside = name.strip_prefix(&prefix).is_some_and(|seconds| seconds.parse::<u64>().is_ok());
         if is_aside && !entry.file_type()?.is_file() {
             paths.push(entry.path());
@@ -74,6 +76,7 @@ pub fn try_moved_aside(directory: &Path) -> io::Result<Vec<PathBuf>> {
 
 /// Whether a stream has nothing that is worth moving aside.
 pub(crate) fn is_blank(stream: &Stream) -> bool {
+    // A stream that has never had an event is blank, even if it has consumers.
     if stream.synced() == 0 {
         return true;
     }
@@ -88,7 +91,8 @@ fn has_data(stream: &Stream) -> Result<bool, ConsumeError> {
     if has_events {
         return Ok(true);
     }
-    // These outlive the events.
+    // Retention may have removed all events, but timers, dead letters and consumers outlive them. The
+    // consumers include notes and groups. `Source` is the replication's reader, which can list all of these.
     let source = Source::new(stream, REPLICATE)?;
     let has_timers = !source.old_timers()?.is_empty();
     let has_dead_letters = !source.dead_letters(0, 1)?.is_empty();
@@ -102,7 +106,8 @@ fn seconds_in(aside: &Path) -> Option<u64> {
     seconds.parse().ok()
 }
 
-/// Returns a directory's parent, and how the names of its copies that were moved aside begin.
+/// Returns a directory's parent, and the prefix `NAME.aside-` that the directory's name gets when it is moved
+/// aside.
 fn parent_and_prefix(directory: &Path) -> io::Result<(PathBuf, String)> {
     let directory = std::path::absolute(directory)?;
     let (parent, name) = directory.parent().zip(directory.file_name()).ok_or(ErrorKind::InvalidInput)?;

@@ -1,4 +1,10 @@
 //! Lookups in the index. They return candidates, which the caller then reads from the journal.
+//!
+//! A `Run` is an index file for consecutive events of one segment. The *buffer* holds the same data in memory
+//! for the newest events. An *entry* locates one event that has a key, and its `number` is the event's
+//! sequence minus the run's first sequence. A *block* stands for consecutive events, and is for lookups by
+//! time. A *frame* is a batch of events in a segment. A *hit* is only a candidate, because two keys can have
+//! one hash.
 
 use std::io;
 use std::ops::Range;
@@ -42,7 +48,8 @@ struct KeySearch {
 }
 
 impl KeySearch {
-    /// Returns the part of the range that this run has, counted from the run's first event.
+    /// Returns the entry numbers of this run's events that are in `self.range`. The result is empty if the
+    /// run has no such events.
     fn numbers_in(&self, run: &Run) -> Range<u32> {
         let number = |sequence: Sequence| (sequence.clamp(run.first, run.end) - run.first) as u32;
         number(self.range.start)..number(self.range.end)
@@ -68,7 +75,8 @@ impl KeySearch {
             return Ok(());
         }
         let mut reader = run.open(directory)?;
-        // The entries are sorted by hash and number, so the hits are next to each other. Begin at one end.
+        // The entries are sorted by hash and number, so the hits are next to each other. `entries_before` is
+        // a binary search, which finds the index of the first hit, or the index after the last one.
         match self.direction {
             Direction::OldestFirst => {
                 let start = reader.entries_before(self.hash, numbers.start)?;
@@ -117,6 +125,7 @@ impl Index {
         direction: Direction,
         max_hits: usize,
     ) -> io::Result<Vec<Hit>> {
+        // Entries store only the low 32 bits of the hash.
         let hash = hash(key.as_bytes()) as u32;
         let mut search = KeySearch { hash, range, direction, max_hits, hits: Vec::new() };
         // The buffer has the newest events.
@@ -139,6 +148,8 @@ impl Index {
 
     /// Returns the first block with an event at or after this time.
     pub(crate) fn find_time(&self, time: u64) -> io::Result<Option<BlockStart>> {
+        // `max_time` is the latest event time up to the end of a run or a block. The buffer has the newest
+        // events, so it is searched only if no run reaches `time`.
         let (run, block) = match self.runs.iter().find(|run| run.max_time >= time) {
             Some(run) => (run, Some(run.open(&self.directory)?.block_at(time)?)),
             None => (&self.buffer, self.blocks.iter().copied().find(|block| block.max_time >= time)),
@@ -159,7 +170,8 @@ pub(crate) struct HitReader {
 }
 
 impl HitReader {
-    /// Returns the stored event.
+    /// Returns the stored event of a hit, which is read directly at its offset in the segment. `tail` gives
+    /// read access to the journal.
     pub(crate) fn read(&mut self, tail: &Tail, hit: &Hit) -> Result<&[u8], ConsumeError> {
         let is_open = self.segment.as_ref().is_some_and(|segment| segment.number() == hit.segment);
         if !is_open {
@@ -167,7 +179,8 @@ impl HitReader {
         }
         let is_intact = self.read_from_segment(&hit.entry);
         if !is_intact {
-            // The event was removed or is damaged. An ordinary read of the journal reports the exact error.
+            // The direct read has failed, for example because the event was removed or is damaged. Read it by
+            // its sequence instead, which returns either the event or the exact error.
             let sequence = hit.sequence;
             let mut events = tail.follow(sequence)?;
             let event = events.next_event()?.ok_or(ConsumeError::Closed { sequence })?;

@@ -3,6 +3,8 @@
 //! While a stream is open, the journal's lock excludes other owners. After the stream is closed, its
 //! consumers may still store their progress. They may do so only until another owner opens the stream, which
 //! replaces the token in the file `owner`.
+//!
+//! An *owner* is one opening of the stream, in this process or another. Its *token* is a random number.
 
 use std::fs::File;
 use std::io;
@@ -52,7 +54,8 @@ impl Drop for Locked {
 }
 
 impl Fence {
-    /// Takes over from the previous owner, after waiting for any write that it has in progress.
+    /// Takes over from the previous owner, by writing a new token into the file. Locking the file waits for
+    /// any write that the previous owner's consumers have in progress.
     pub(super) fn take_over(stream: &Path) -> Self {
         let path = stream.join("owner");
         let token = fastrand::u64(..).to_le_bytes();
@@ -71,12 +74,14 @@ impl Fence {
     }
 
     /// Forgets the token, so that all writes fail once the stream is closed, even if no other owner takes
-    /// over. Writes still succeed while the stream is open.
+    /// over. Writes still succeed while the stream is open. The engine calls this if an agent is still
+    /// running after it should have stopped.
     pub(crate) fn revoke(&self) {
         self.access.write().unwrap_or_else(PoisonError::into_inner).token = None;
     }
 
-    /// Runs `write` unless the directory may have another owner. Calls must not be nested.
+    /// Runs `write`, or fails with `Error::Fenced` if the directory may have another owner. `write` must not
+    /// call `guard` again, because that can deadlock.
     pub(crate) fn guard<T>(&self, write: impl FnOnce() -> Result<T, Error>) -> Result<T, Error> {
         let access = self.access.read().unwrap_or_else(PoisonError::into_inner);
         if access.is_open {

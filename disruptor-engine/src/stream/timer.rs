@@ -6,6 +6,9 @@
 //!
 //! The file begins with the sequence up to which it includes all timers (8 bytes). Each timer follows, with
 //! its sequence (8 bytes), its length (8 bytes) and the stored event.
+//!
+//! A timer is *pending* until it has fired. The file *covers* the events below the sequence with which it
+//! begins, so opening the stream needn't search those events for timers.
 
 mod schedule;
 
@@ -85,20 +88,22 @@ impl Pending {
         self.set.next_due()
     }
 
-    /// Whether enough events were committed to justify rewriting the file.
+    /// Whether enough events were committed since the last save to justify rewriting the file. A save writes
+    /// every pending timer, so the threshold rises with the number of timers.
     fn has_many_unsaved(&self) -> bool {
         self.committed - self.saved >= SAVE_INTERVAL_EVENTS.max(self.set.len() as Sequence)
     }
 
-    /// Notes that all events below this sequence are committed. Returns true if the file needs saving now,
-    /// and didn't before.
+    /// Notes that all events below this sequence are committed. Returns true only for the call that makes
+    /// `has_many_unsaved` true, so that the timer thread is woken once, and not on every later commit.
     fn advance_committed(&mut self, committed: Sequence) -> bool {
         let needed_saving = self.has_many_unsaved();
         self.committed = self.committed.max(committed);
         !needed_saving && self.has_many_unsaved()
     }
 
-    /// Lets the new timers below this sequence fire. Returns whether there were any.
+    /// Moves the timers whose events are below `committed` from `new` to `set`, where they can fire. Returns
+    /// whether there were any.
     fn activate_below(&mut self, committed: Sequence) -> bool {
         let activated: Vec<_> = self.new.extract_if(.., |timer| timer.sequence < committed).collect();
         let has_any = !activated.is_empty();
@@ -188,13 +193,15 @@ impl Timers {
         if pending.set.is_empty() && !pending.file_has_timers {
             return Sequence::MAX;
         }
-        // The file doesn't cover the events from here on, which may set a timer or show that one has fired.
+        // Keep the events that the file doesn't cover, because they may set a timer or show that one has
+        // fired. This matters even if no timer is pending: the file may still list a timer that has fired,
+        // and without these events that timer would fire again after a restart.
         pending.saved
     }
 
-    /// Adds the timer that a stored event sets, or removes the timer that published the event. This is called
-    /// for the journal's events while the stream is being opened, and for events that are copied from
-    /// elsewhere.
+    /// Updates the pending timers from a stored event. If the event has a due time, it is added as a timer.
+    /// If a timer has published the event, that timer is removed. This is called for the journal's events
+    /// while the stream is being opened, and for events from the leader or from a backup.
     pub(crate) fn replay(&self, event: &Event<'_>, stored: &[u8]) {
         let mut pending = lock(&self.pending);
         if let Some(due) = event.due() {
@@ -212,13 +219,14 @@ impl Timers {
         }
     }
 
-    /// Forgets the timers set by events from this sequence on, because those events were truncated.
+    /// Forgets the timers that were set by events from `to` on, and rewrites the file. This is for a stream
+    /// whose journal was truncated to end at `to`, while the file covers later events too.
     pub(crate) fn cut(&self, to: Sequence) -> Result<(), Error> {
         let mut pending = lock(&self.pending);
         pending.set.remove_from(to);
-        // The new file covers what the old one did, without the truncated events.
+        // The new file covers the same events as the old one, except for the truncated events.
         let covered_end = pending.saved.min(to);
-        // `save` takes the end of the covered events from `committed`.
+        // `save` writes `committed` into the file as the end of the covered events.
         pending.committed = covered_end;
         drop(pending);
         self.save()
@@ -227,6 +235,7 @@ impl Timers {
     /// Passes an event from the leader or from a backup to `replay`, so that this stream has the same pending
     /// timers. Only the leader fires timers.
     pub(crate) fn copy(&self, sequence: Sequence, stored: &[u8]) {
+        // Due times and ids are optional fields, so an event without such fields concerns no timer.
         if let Some(event) = Event::decode(sequence, stored)
             && event.has_fields()
         {
@@ -234,7 +243,8 @@ impl Timers {
         }
     }
 
-    /// Returns the pending timers that were set by events below this sequence.
+    /// Returns the pending timers that were set by events below `first`. A backup or a replica whose events
+    /// begin at `first` needs these timers, because it can't find them in its events.
     pub(crate) fn before(&self, first: Sequence) -> Vec<(Sequence, Vec<u8>)> {
         let pending = lock(&self.pending);
         let earlier = pending.set.iter().take_while(|(sequence, _)| *sequence < first);
@@ -269,11 +279,14 @@ impl Timers {
         lock(&self.pending).next()
     }
 
+    /// Returns the number that identifies the current timer thread. A thread that was started with another
+    /// number must exit.
     pub(crate) fn generation(&self) -> u64 {
         lock(&self.pending).generation
     }
 
-    /// Makes the timer thread exit without writing anything.
+    /// Makes the timer thread exit without writing anything, for example because the stream goes idle. The
+    /// thread exits when it sees that `generation` has changed.
     pub(crate) fn retire_thread(&self) {
         lock(&self.pending).generation += 1;
         self.wake();
@@ -289,7 +302,8 @@ impl Timers {
     pub(crate) fn save_if_useful(&self) {
         let first_needed = self.needed();
         let pending = lock(&self.pending);
-        // Timers need the events that the file doesn't cover yet. A save covers all committed events.
+        // While there are timers, retention must keep the events from `first_needed` on, which the file
+        // doesn't cover. A save makes the file cover all committed events, and so releases them.
         let helps_retention = first_needed < pending.committed;
         let helps_opening = pending.has_many_unsaved();
         drop(pending);
@@ -313,8 +327,8 @@ impl Timers {
         drop(pending);
         files::replace_checksummed(&self.path, &bytes)?;
         if has_timers {
-            // With a witness, a later loss of the file is noticed, and isn't taken for a stream without
-            // timers.
+            // Create the witness, an empty file that shows that the timer file was written. If the timer file
+            // is lost later, the stream then isn't mistaken for one without timers.
             files::add_witness(&self.path);
         }
         let mut pending = lock(&self.pending);
@@ -338,7 +352,7 @@ impl Timers {
 /// Returns the sequence of the timer that published this event, if a timer did.
 fn fired_timer(event: &Event<'_>) -> Option<Sequence> {
     let id = event.id()?;
-    // An idempotency key is stored as the id too, and may look like a timer's.
+    // A client's idempotency key is stored as the event's id too, and may look like `timer/7`.
     if event.idempotency_key().is_some() {
         return None;
     }
@@ -361,7 +375,7 @@ impl Work {
     }
 
     /// Returns the time until a timer is due or the file must be saved, or `None` if neither is pending.
-    /// `saved_at` is when the file was last saved.
+    /// A save is due no sooner than `MIN_SAVE_DELAY` after `saved_at`, the thread's last chance to save.
     fn time_left(self, saved_at: Instant) -> Option<Duration> {
         let until_timer = self.next_due.map(|due| due.duration_since(SystemTime::now()).unwrap_or_default());
         if !self.must_save {
@@ -380,6 +394,7 @@ pub(crate) fn run(core: &Arc<StreamCore>, generation: u64) {
     let mut publisher = Publisher::for_timers(Arc::clone(core));
     let mut saved_at = Instant::now();
     while !must_exit() {
+        // Tell the journal which events it must keep. A new timer or a save of the file changes that.
         core.update_retention();
         let work = Work::of(core);
         let time_left = work.time_left(saved_at);
@@ -388,6 +403,7 @@ pub(crate) fn run(core: &Arc<StreamCore>, generation: u64) {
             wait_for_work(core, work, time_left, must_exit);
             continue;
         }
+        // The stream can't go idle while this lock is held.
         let _firing = lock(&core.timers.firing);
         // The thread may have been retired while it waited for the lock.
         if is_retired() {
@@ -398,7 +414,7 @@ pub(crate) fn run(core: &Arc<StreamCore>, generation: u64) {
             wait_before_retry(core);
         }
     }
-    // A retired thread must not write anything.
+    // If the stream is closing, save the file one last time. A retired thread must not write anything.
     if !is_retired() {
         // If saving fails, the next open just has to scan more events.
         let _ = core.timers.save();
@@ -437,8 +453,9 @@ struct Firing {
 fn fire(core: &StreamCore, publisher: &mut Publisher) -> bool {
     let due = lock(&core.timers.pending).set.due(SystemTime::now());
     let mut firings = publish_timers(publisher, &due);
-    // Wait for each receipt, because the last one doesn't cover the others: the journal may have been
-    // reopened between two events, and the receipt of a duplicate names an older event.
+    // Keep the timers whose events get committed. Each receipt is awaited, because a commit of the last event
+    // doesn't prove a commit of the others: the journal may have been reopened between two events, and if an
+    // event was dropped as a duplicate, its receipt is for the older, original event.
     firings.retain(|firing| firing.receipt.wait().is_ok());
     let mut pending = lock(&core.timers.pending);
     pending.fired += firings.len();
@@ -454,10 +471,13 @@ fn publish_timers(publisher: &mut Publisher, timers: &[(Sequence, Box<[u8]>)]) -
     let mut firings = Vec::new();
     for (sequence, stored) in timers {
         let event = Event::decode(*sequence, stored).expect("it was decoded before");
+        // The id records in the journal which timer has fired, and lets the stream drop a repeated firing as
+        // a duplicate. With `time: None`, the event gets the time at which it is published.
         let id = format!("timer/{sequence}");
         match publisher.publish(Message { due: None, time: None, ..event.message() }.id(&id)) {
             Ok(receipt) => firings.push(Firing { timer: *sequence, receipt }),
-            // The timer waits until the stream is opened with larger segments, and the others go on.
+            // The event doesn't fit into a segment. Its timer stays pending until the stream is opened with
+            // larger segments, and the other timers can still fire.
             Err(PublishError::TooLarge { .. }) => {}
             Err(_) => break,
         }

@@ -1,4 +1,10 @@
 //! The loop of a supervisor, one step at a time, and its recovery from failures.
+//!
+//! A task takes events either in batches or in a *window*. The window holds the events that the task works on
+//! at the same time, and the task sends a *report* when it has finished one. To *store* means to write the
+//! position to disk. A *checkpoint* stores the position, and saves a snapshot if the task has state. A
+//! *halted* task needs an operator, but is still retried. `consumer.next` is the next event to read, and
+//! `handled.position` is the first event that isn't handled yet.
 
 use std::time::Instant;
 
@@ -47,13 +53,14 @@ impl<T: Task> Supervisor<T> {
         }
     }
 
+    /// Blocks after a `Step::Idle`, until there is work or the deadline has passed.
     fn wait(&mut self, deadline: Option<Instant>) {
         self.go_live();
         self.consumer.core.signal.wait_until(deadline, || self.has_work());
     }
 
-    /// Asks the stream to keep new batches in memory, unless the task can't take events now, because it is
-    /// paused or its window is full.
+    /// Asks the stream to keep new batches in memory for this consumer, which is about to wait for them. Does
+    /// nothing if the task can't take events now, because it is paused or its window is full.
     pub(super) fn go_live(&mut self) {
         if self.awaited.is_none() && !self.window.is_full {
             self.consumer.go_live();
@@ -99,6 +106,7 @@ impl<T: Task> Supervisor<T> {
             Err(failure) => failure,
         };
         let retry = self.recover(&failure);
+        // `recover` has reported the failure. There is no retry after a stop or the end of the stream.
         if stops || self.has_ended() { Step::Done } else { retry }
     }
 
@@ -106,6 +114,7 @@ impl<T: Task> Supervisor<T> {
     /// after which the task restarts.
     #[inline]
     fn try_step(&mut self, stops: bool) -> Result<Step, Failure> {
+        // `catch` returns `Err` only for a panic. An ordinary failure is inside its `Ok`.
         match catch(|| Ok(if stops { self.end() } else { self.work() })) {
             Ok(result) => result,
             Err(panic) => {
@@ -121,6 +130,8 @@ impl<T: Task> Supervisor<T> {
         let now = Instant::now();
         self.checkpoint_if_due(now)?;
         match self.task.begin()? {
+            // Once the stream has ended, these two plans end the task at once. With `Plan::Batch`, the task
+            // first reads the remaining events.
             Plan::Window(_) | Plan::Pause(_) if self.has_ended() => self.end(),
             Plan::Batch(max_events) => self.step_in_batch(max_events, now),
             Plan::Window(max_events) => {
@@ -165,7 +176,8 @@ impl<T: Task> Supervisor<T> {
         Ok(())
     }
 
-    /// Returns a wait that ends, at the latest, when the task wants to run or the position must be stored.
+    /// Returns a `Step::Idle` whose deadline is the earlier of two times: when the task wants to run again,
+    /// and when the position must be stored.
     #[inline]
     fn idle_step(&self, now: Instant) -> Step {
         let task_deadline = self.task.wake_within().and_then(|time| now.checked_add(time));
@@ -179,14 +191,16 @@ impl<T: Task> Supervisor<T> {
         self.report_retry_as_running();
         if !self.is_started() {
             self.start()?;
-            // The start may have moved the consumer.
+            // The start may have moved the consumer back, to replay events. If this step fails, the retry
+            // must begin there.
             self.batch = Batch::at(self.consumer.next);
         }
         self.end_halt_if_overcome();
         Ok(())
     }
 
-    /// On the first step after a failure, reports the task as running again, unless it has halted.
+    /// On the first step after a failure, reports the task as running again. This changes only the status. A
+    /// halted task keeps its status until it is past the event at which it has failed.
     #[inline]
     fn report_retry_as_running(&mut self) {
         let follows_failure = std::mem::take(&mut self.is_retrying);
@@ -214,6 +228,7 @@ impl<T: Task> Supervisor<T> {
         self.has_state = None;
     }
 
+    /// Ends the task: applies its last reports, empties its window, and saves its position and state.
     fn end(&mut self) -> Result<Step, Failure> {
         self.drain_window()?;
         self.checkpoint()?;
@@ -227,6 +242,7 @@ impl<T: Task> Supervisor<T> {
         if self.must_restart_after(&batch, failure) {
             self.schedule_restart();
         }
+        // `blame` also counts the attempt, and may make the event a dead letter.
         let Reaction { reason, halts, backs_off } = self.blame(batch.suspect, failure);
         self.halted_at = if halts { Some(failed_at) } else { None };
         self.progress.fail(reason, halts);
@@ -243,7 +259,8 @@ impl<T: Task> Supervisor<T> {
             return self.consumer.next - 1;
         }
         if !self.is_started() {
-            // Every position is past -1, so a successful start is enough to end the halt.
+            // The task has failed to start, so no event is at fault. Every position is past -1, so a
+            // successful start is enough to end the halt.
             return -1;
         }
         // The batch has failed before it has read its first event.
@@ -257,7 +274,8 @@ impl<T: Task> Supervisor<T> {
         }
         // If the failed batch has changed the state, a retry without a restart would apply its events twice.
         let is_stateful = self.has_state == Some(true);
-        // An event that has failed with `Attempt` isn't counted in `taken`, but may be applied in part.
+        // `taken` counts the events that the task has accepted. An event that has failed with `Attempt` isn't
+        // among them, but the task may have applied it in part.
         let may_have_changed = batch.taken > 0 || matches!(failure.cause(), Failure::Attempt(_));
         is_stateful && may_have_changed
     }
@@ -268,12 +286,16 @@ impl<T: Task> Supervisor<T> {
         self.is_retrying = true;
         self.consumer.next = batch_begin;
         if matches!(failure.cause(), Failure::Rewind(_)) {
+            // Despite its name, `advance` moves the position back here, because the work since the last store
+            // may be lost.
             self.advance(self.stored);
             self.schedule_restart();
         }
     }
 
-    /// Deals with the events that may have caused a failure, and returns how the supervisor reacts to it.
+    /// Decides how the supervisor reacts to a failure. If one of several events may be the cause, they are
+    /// retried one at a time. If a single event is the suspect, its last failed attempt makes it a dead
+    /// letter.
     fn blame(&mut self, suspect: Suspect, failure: &Failure) -> Reaction {
         let halts = matches!(failure.cause(), Failure::Halt(_));
         let usual = Reaction { reason: failure.reason().to_owned(), halts, backs_off: true };
@@ -283,7 +305,8 @@ impl<T: Task> Supervisor<T> {
         match suspect {
             Suspect::None => usual,
             Suspect::Among(events) => {
-                // Retry these events one at a time, to find the one that fails.
+                // Retry these events one at a time, to find the one that fails. Waiting can't cure a
+                // permanent failure, so the search then begins without a backoff.
                 self.isolated = events;
                 Reaction { backs_off: !failure.is_permanent(), ..usual }
             }
@@ -295,8 +318,9 @@ impl<T: Task> Supervisor<T> {
         }
     }
 
-    /// Makes the event a dead letter, so that the task goes on without a backoff. If that isn't possible, the
-    /// `usual` reaction to the failure gets the reason, and in a replay the task halts.
+    /// Makes the event a dead letter, so that the task goes on without a backoff. There are two exceptions.
+    /// In a replay, the task halts instead. If the dead letter can't be written, the `usual` reaction
+    /// applies, with that error added to its reason.
     fn give_up(&mut self, sequence: Sequence, usual: Reaction) -> Reaction {
         let is_replay = sequence < self.handled.position;
         if is_replay {
@@ -312,6 +336,7 @@ impl<T: Task> Supervisor<T> {
         Reaction { backs_off: false, ..usual }
     }
 
+    /// Resets the backoff for the next event, and calls the task's hook `gave_up`.
     fn note_dead_letter(&mut self, reason: &str) {
         self.retry.reset();
         // A panic in the hook must not block the next events.

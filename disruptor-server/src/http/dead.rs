@@ -1,4 +1,10 @@
 //! Dead letters: the events that a stage failed to handle.
+//!
+//! A *resend* publishes a dead letter's event again, under a new sequence. A *retry* makes a consumer group
+//! deliver the event again, under its old sequence. A dead letter is *open* until it is *settled*, that is,
+//! resent, retried or dismissed. Settlements are saved in the stream's notes, and `Known` is their copy in
+//! memory. Several stages may have a dead letter for one event, so each settlement has a *scope*: either one
+//! dead letter, or all dead letters of the event (`ALL_STAGES`).
 
 use std::sync::Arc;
 
@@ -68,7 +74,7 @@ struct DeadLetterPage {
     letters: Vec<disruptor_api::DeadLetter>,
 }
 
-/// Appends a dead letter as one line of JSON.
+/// Appends a dead letter as one line of JSON. `done` is its settlement, if it has one.
 fn write(letter: &DeadLetter<'_>, done: Option<Settlement>, writer: &mut Writer, into: &mut BytesMut) {
     let text = |text: &str| serde_json::to_string(text).unwrap_or_default();
     let number = letter.number;
@@ -130,6 +136,7 @@ fn to_page(lines: &[u8]) -> Bytes {
 fn read(hosted: &Hosted, query: &DeadQuery) -> Result<Bytes, ApiError> {
     let Some(letters) = dead_letters(hosted.pipeline.stream())? else { return Ok(Bytes::new()) };
     let write_lines = |settled: &Known| write_all(&letters, settled, query);
+    // The outer error is from reading the settlements, and the inner one from reading the dead letters.
     let lines_or_error = hosted.settled.read(&letters, write_lines).map_err(unreadable)?;
     Ok(lines_or_error?.freeze())
 }
@@ -203,6 +210,8 @@ impl Listing<'_> {
         first: Sequence,
         last: Sequence,
     ) -> Result<bool, ApiError> {
+        // A dead letter is only borrowed while it is read. So first collect the wanted numbers, and then read
+        // each of those dead letters again, in reverse order.
         let mut wanted = Vec::new();
         letters.read_while(first, |letter| {
             if self.is_wanted(letter) {
@@ -219,8 +228,8 @@ impl Listing<'_> {
         Ok(true)
     }
 
-    /// Returns the lowest number, `from` or above, that the response may include. Dead letters that were
-    /// resent or dismissed are included only with `query.done`.
+    /// Returns the lowest number, `from` or above, that the response may include. With `query.done`, that is
+    /// `from` itself. Otherwise it is the number of the next open dead letter, or `None` if there is none.
     fn first_candidate(&self, from: Sequence) -> Option<Sequence> {
         if self.query.done { Some(from) } else { self.settled.open_numbers().range(from..).next().copied() }
     }
@@ -233,6 +242,7 @@ impl Listing<'_> {
         self.settled.open_numbers().range(..=up_to).next_back().copied()
     }
 
+    /// Whether the query selects this dead letter. A settled one is selected only with `query.done`.
     fn is_wanted(&self, letter: &DeadLetter<'_>) -> bool {
         let has_wanted_stage = self.query.stage.as_ref().is_none_or(|stage| stage == letter.consumer);
         has_wanted_stage && (self.query.done || self.settled.find(letter).is_none())
@@ -253,8 +263,11 @@ struct Named {
     letters: DeadLetters,
     number: Sequence,
     stage: String,
+    /// The scope that covers only this dead letter.
     scope: String,
     event: EventId,
+    /// What was done about this dead letter. An unchanged resend of another stage's dead letter for the same
+    /// event counts too.
     settlement: Option<Settlement>,
     /// Whether this particular dead letter was resent or dismissed. This ignores the dead letters that other
     /// stages created for the same event.
@@ -273,6 +286,7 @@ impl Named {
         let letters = dead_letters(hosted.pipeline.stream())?.ok_or_else(|| unknown(number))?;
         let look_up =
             |settled: &Known| letters.get(number, |letter| Self::new(&letters, number, letter, settled));
+        // The outer error is from reading the settlements, and the inner one from reading the dead letter.
         let looked_up = hosted.settled.read(&letters, look_up).map_err(unreadable)?;
         let named: Option<Self> = looked_up?;
         named.ok_or_else(|| unknown(number))
@@ -295,6 +309,7 @@ impl Named {
     fn resend_unchanged(&self, hosted: &Hosted) -> Result<Published, ApiError> {
         let stream = hosted.pipeline.stream();
         if let Some(sequence) = self.earlier_resend(stream, self.settlement) {
+            // The earlier request may have ended before its settlement was replicated, so wait for that.
             wait_for_notes(hosted)?;
             return Ok(duplicate_of(sequence));
         }
@@ -307,6 +322,7 @@ impl Named {
     fn resend_corrected(&self, hosted: &Hosted, data: &[u8]) -> Result<Published, ApiError> {
         let stream = hosted.pipeline.stream();
         if let Some(sequence) = self.earlier_resend(stream, self.own_settlement) {
+            // The earlier request may have ended before its settlement was replicated, so wait for that.
             wait_for_notes(hosted)?;
             return Ok(duplicate_of(sequence));
         }
@@ -357,10 +373,12 @@ impl Named {
         Ok(build!(Published { sequence, events: 1, duplicate: false }))
     }
 
-    /// Returns the sequence of the resend that `settlement` records, unless the resent event is lost.
+    /// Returns the sequence of the resend that `settlement` records. Returns `None` if it records no resend,
+    /// or if the resent event is lost. The event may then be published again.
     fn earlier_resend(&self, stream: &Stream, settlement: Option<Settlement>) -> Option<Sequence> {
         let sequence = self.earlier_resend_or_retry(stream, settlement)?;
-        // A retry in a group doesn't count, because the group may have dropped it, for example in a rewind.
+        // An earlier retry must not prevent a resend, because the group may have dropped the retry, for
+        // example when it was rewound.
         if self.is_retry(sequence) { None } else { Some(sequence) }
     }
 
@@ -392,7 +410,8 @@ impl Named {
     }
 
     /// Whether a resend of this event can have this id. Such an id begins with `dead/`, and ends with
-    /// `/event-SEQUENCE@TIME`. The ids of earlier versions may lack the time, or that whole ending.
+    /// `/event-SEQUENCE@TIME`, where the sequence is that of the original event. The ids of earlier releases
+    /// may lack the time, or that whole ending.
     fn is_id_of_resend(&self, id: &str) -> bool {
         if !id.starts_with("dead/") {
             return false;
@@ -453,6 +472,7 @@ pub(super) async fn resend(
     Payload(body): Payload,
 ) -> Result<Response, ApiError> {
     let hosted = find_led(&app, &pipeline)?;
+    // This refuses a resend to the outputs of a replicated service, whose replicas would then differ.
     check_resend(&app, &hosted)?;
     let publish = move || {
         let named = Named::find(&hosted, number)?;
@@ -559,6 +579,8 @@ pub(super) async fn dismiss(
     let hosted = find_led(&app, &pipeline)?;
     let dismiss = move || {
         let named = Named::find(&hosted, number)?;
+        // A dead letter that is already settled stays as it is. Even then, the request waits until the
+        // settlement is replicated, because an earlier request may have ended before that.
         if named.settlement.is_none() {
             named.settle(&hosted, &[&named.scope], Settlement::Dismissed)?;
         }

@@ -2,6 +2,9 @@
 //!
 //! The [change lock](Pipelines::lock_changes) lets one change run at a time. The cluster takes that lock
 //! itself, so it must be free when a request is passed on.
+//!
+//! A *local* pipeline is one that isn't replicated. A pipeline that can't be used now has a *failure*: a list
+//! of problems that `fail` records under its name, and that requests for the pipeline get as their error.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -43,7 +46,9 @@ fn sync_definition(directory: &Path) -> Result<(), Vec<Problem>> {
 }
 
 impl Pipelines {
-    /// Records in a user's definition which service owns the pipeline, if any.
+    /// Sets the key `service` of a user's definition to the service that owns the pipeline, if any. Fails if
+    /// the user has set it to anything else. A service's outputs are never replicated, so their definition
+    /// also loses its `consistency`.
     fn adopt(&self, definition: Definition) -> Result<Definition, Vec<Problem>> {
         let stored = self.get(&definition.name).and_then(|known| known.pipeline.spec().service.clone());
         self.kinds().services.adopt(definition, stored).map_err(|problem| vec![problem])
@@ -88,7 +93,8 @@ impl Pipelines {
         if !Pipeline::exists(directory) {
             return Ok(None);
         }
-        // An error such as a full disk may have ended the earlier attempt before it synced its files.
+        // `may_pass` means that the problem may be temporary, like a full disk. Such a problem may have ended
+        // the earlier attempt before it synced its files.
         if may_pass(&problems) {
             sync_unfinished(directory)?;
         }
@@ -98,12 +104,14 @@ impl Pipelines {
 
     /// Creates a local pipeline that doesn't exist yet.
     pub(super) fn create_new(&self, definition: Definition) -> Result<Arc<Hosted>, Refusal> {
+        // Fail if the limit of open files leaves no room for another pipeline.
         self.capacity.check(&definition, None).map_err(Refusal::NoRoom)?;
         let kinds = self.kinds();
         // Validation also rejects names that would escape the directory.
         Pipeline::validate(&definition, &kinds)?;
         let directory = self.directory.join(&definition.name);
         let is_new = !directory.exists();
+        // An earlier attempt may have left the directory behind, without syncing it.
         if directory.is_dir() {
             sync_unfinished(&directory)?;
         }
@@ -120,6 +128,8 @@ impl Pipelines {
     pub(super) fn open_stored(&self, name: &str) -> Result<Arc<Hosted>, Vec<Problem>> {
         let directory = self.directory.join(name);
         let stored = read_definition(&directory);
+        // Only a replica has the file `RECORD`. A replica must not be opened as a local pipeline, because it
+        // would accept events that the other replicas never receive.
         if directory.join(RECORD).exists() || stored.as_ref().is_ok_and(Definition::is_replicated) {
             return Err(vec![needs_cluster()]);
         }
@@ -159,10 +169,12 @@ impl Pipelines {
             let help = "keep its `consistency`, or publish the events to a pipeline with another name";
             return Err(vec![Problem::new(text).at("/consistency").help(help)].into());
         }
+        // Another `instance` id means that the pipeline was deleted and recreated after the client read it.
         if original.is_some_and(|original| original.is_replaced_by(known.instance)) {
             return Err(Refusal::Outdated);
         }
-        // This comes before the next check, so that a client can repeat a change that has succeeded.
+        // A client may repeat a change that has succeeded. Its `original` is outdated by then, so this test
+        // must come before the next one.
         if old == definition {
             return Ok(known);
         }
@@ -186,7 +198,8 @@ impl Pipelines {
         self.prepare_cycle_check(new);
         self.close_local(known, limit)?;
         self.reopen_local(new).map_err(|problems| {
-            // If reopening the old definition also fails, the reason is reported to clients.
+            // The result can be ignored: if this fails too, `reopen_local` records the problems as the
+            // pipeline's failure, where clients see them.
             let _ = self.reopen_local(old);
             problems.into()
         })
@@ -200,9 +213,9 @@ impl Pipelines {
         Ok(())
     }
 
-    /// Like [`close_local`](Self::close_local), but the caller has to close the stream. It stops the stages
-    /// and inputs, and takes the pipeline away from clients. If a stage is still busy after `limit`, this
-    /// fails, and the pipeline runs on.
+    /// Stops a local pipeline's stages and inputs, and takes the pipeline away from clients. Unlike
+    /// [`close_local`](Self::close_local), this leaves the stream for the caller to close. If a stage is
+    /// still busy after `limit`, this fails, and the pipeline runs on.
     pub(crate) fn stop_local(&self, known: &Hosted, limit: Duration) -> Result<(), Refusal> {
         self.assert_changes_locked();
         let busy = known.pipeline.stop(limit);
@@ -212,7 +225,7 @@ impl Pipelines {
             let help = "try again, or delete the pipeline if a stage is stuck";
             return Err(Refusal::Later(Problem::new(text).help(help)));
         }
-        // In the meantime, requests fail with this reason, and clients retry.
+        // Until the pipeline is reopened, requests fail with this reason, and clients retry.
         let name = &known.pipeline.spec().name;
         self.fail(name, vec![Problem::new("its definition is being changed").help("try again")]);
         self.take_out(name);
@@ -227,13 +240,14 @@ impl Pipelines {
         self.reopen(definition, lacks_room)
     }
 
-    /// Like [`reopen_local`](Self::reopen_local), but fails at once if the files are still damaged. The
-    /// caller repeats its repair then, and must not hold the change lock for seconds each time.
+    /// Like [`reopen_local`](Self::reopen_local), but also fails at once if the files are still damaged. The
+    /// caller then repeats its repair, and retrying here would hold the change lock for seconds each time.
     pub(crate) fn reopen_repaired(&self, definition: &Definition) -> Result<Arc<Hosted>, Vec<Problem>> {
         self.reopen(definition, |problems| lacks_room(problems) || has_damage(problems))
     }
 
-    /// Tries to open a local pipeline until the time is up, or until `is_lasting` holds for its problems.
+    /// Tries to open a local pipeline until `REOPEN_TIMEOUT` has passed, or until `is_lasting` says that a
+    /// retry can't help. The last problems are then also recorded as the pipeline's failure.
     fn reopen(
         &self,
         definition: &Definition,
@@ -258,6 +272,8 @@ impl Pipelines {
         }
     }
 
+    /// Makes a local pipeline available to clients. This also writes its instance id to its directory, if it
+    /// has none yet. That id tells it apart from an earlier pipeline with the same name.
     fn add(&self, pipeline: Pipeline) -> Arc<Hosted> {
         let name = pipeline.spec().name.clone();
         self.insert(&name, pipeline, Instance::of_local(&self.directory.join(&name)))
@@ -270,10 +286,14 @@ impl Pipelines {
             drop(one_at_a_time);
             return cluster.delete(name);
         }
+        // While the server starts, the pipeline may still be waiting to be opened. `take_out` finds only open
+        // pipelines.
         self.open_on_demand(name);
         let removed = self.take_out(name);
         match removed {
             Some(hosted) => {
+                // Set this flag before the stream closes, so that readers can tell that the pipeline was
+                // deleted.
                 hosted.deletion.begin();
                 hosted.drop_publishers();
                 if let Err(problem) = hosted.pipeline.remove() {
@@ -281,10 +301,11 @@ impl Pipelines {
                     self.fail(name, vec![problem.clone()]);
                     return Err(Refusal::Failed(problem));
                 }
+                // Recompute how many pipelines may be active at once, since there is one pipeline fewer.
                 self.limit_active(&hosted);
             }
-            // Failures are recorded only for names found in the data directory, so this path can't escape the
-            // directory.
+            // The pipeline exists, but isn't open. `name` is safe to use in a path, because failures are
+            // recorded only for names found in the data directory.
             None if self.failure(name).is_some() => self.remove(name)?,
             None => return Ok(false),
         }

@@ -1,4 +1,7 @@
 //! Publishes events to other pipelines of the server.
+//!
+//! A *target* is a pipeline that gets events. A `View` runs jq filters on an event. Here, each view has at
+//! most one: the definition's `when`, which selects the events to route, or its `by`, which picks the target.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +18,8 @@ use super::{Check, Context, Kind, MAX_BATCH_BYTES, pointer};
 /// The maximum number of events in a batch.
 const MAX_BATCH_EVENTS: usize = 1_024;
 
-/// The values of `is_map`. `when` only decides about an event, while `by` computes a value.
+/// The values of the parameter `is_map`. `when` is a filter, which only passes or stops an event. `by` is a
+/// map, which computes a value.
 const AS_FILTER: bool = false;
 const AS_MAP: bool = true;
 
@@ -110,7 +114,8 @@ impl Router {
         Self { views: [when, by], cases: stage.cases.clone(), otherwise: stage.to.clone() }
     }
 
-    /// Returns the pipeline for an event that passes `when`: the case that `by` selects, or else the default.
+    /// Returns the pipeline for an event: the case that `by` selects, or else the default, `otherwise`.
+    /// Returns `Unmatched` if `when` stops the event, or if there is neither such a case nor a default.
     fn choose(&mut self, event: &Event<'_>) -> Result<&str, Unrouted> {
         let [when, by] = &mut self.views;
         if !passes("when", when, event)? {
@@ -141,9 +146,11 @@ fn find_case<'a>(cases: &'a BTreeMap<String, String>, value: &[u8]) -> Option<&'
 struct Route {
     router: Router,
     deliveries: Deliveries,
+    /// A durable list of the events that some targets have already got from a batch that has failed.
     ahead: Ahead,
-    /// The last event of the open batch, and of the last one that has finished.
+    /// The last event of the open batch.
     taken: Sequence,
+    /// The last event of the last batch that all targets have got.
     finished: Sequence,
 }
 
@@ -167,15 +174,19 @@ impl Handler for Route {
     fn take(&mut self, event: &Event<'_>) -> Result<Taken, Failure> {
         match self.router.choose(event) {
             Ok(target) => {
-                // An earlier attempt may have delivered the event. `deliveries` knows the attempts of this
-                // run, and `ahead` those before a restart.
+                // If one target fails, the whole batch is retried, so this target may already have the event.
+                // `deliveries` knows what this handler has delivered, and `ahead` what was delivered before a
+                // restart.
                 let is_delivered = self.deliveries.has_delivered(target, event.sequence)
                     || self.ahead.has(target, || self.deliveries.id_of(event));
                 if !is_delivered {
                     self.deliveries.add(target, event);
                 }
             }
+            // The event goes to no other pipeline, but the downstream stages still get it.
             Err(Unrouted::Unmatched) => {}
+            // The filter was stopped before it had a result. End the batch here, and get the event again
+            // later.
             Err(Unrouted::Interrupted) => return Ok(Taken::Deferred),
             Err(Unrouted::Failed(reason)) => return Err(Failure::Event(reason)),
         }
@@ -200,6 +211,8 @@ impl Handler for Route {
 
     fn stored(&mut self) {
         self.deliveries.stored();
+        // The stored position is past the finished batches, so a restart won't send them again. Their
+        // deliveries needn't be remembered any longer.
         self.ahead.forget_up_to(self.finished);
     }
 }

@@ -4,6 +4,11 @@
 //! recovery from the snapshot repeats nothing before that slot. So the snapshot is stored only once
 //! everything that the earlier entries have caused is durable: their outputs, the work of their effects, and
 //! the follow-up calls of those. [`crate::snapshot`] says what retention may then remove.
+//!
+//! A *run* is one start of the service's ring and stages. A *follow-up call* is a call that an effect makes
+//! to its own service. The workers' states are obtained in one of two ways. *By clone*, each live worker
+//! pauses to copy its state. *By replay*, fresh stages compute the states from an earlier snapshot and the
+//! log.
 
 use std::sync::mpsc::Receiver;
 use std::sync::{Arc, Mutex};
@@ -31,8 +36,8 @@ use crate::stored::manifest::Manifest;
 use crate::stored::outputs::{self, Produced};
 use crate::stored::replies::Replies;
 
-/// If a replay takes longer than its calls did, each next one takes longer still. From this length on, a
-/// clone follows.
+/// If a replay takes longer than its calls took to arrive, the next replay has more calls, and takes longer
+/// still. Once such a replay also exceeds this time, a snapshot by clone follows.
 const MAX_LAGGING_REPLAY_TIME: Duration = Duration::from_secs(600);
 
 /// How often a snapshot checks whether the follow-up calls before it are committed.
@@ -113,6 +118,7 @@ impl Received {
             Part::State(state) => self.states.push(state),
             Part::Collector { replies, clients, sessions, outboxes, produced, receipt, digest } => {
                 self.encoded_sessions = sessions.encode();
+                // `clients` is a closure that encodes the collector's copy of its table of clients.
                 self.encoded_clients = clients();
                 self.replies = replies;
                 self.outboxes = outboxes;
@@ -161,6 +167,7 @@ impl<D: Declaration> SnapshotWriter<D> {
             let saved = match self.collect(parts, cursor, continued, inboxes) {
                 Ok(collected) => self.finish(collected, &occasion),
                 Err(Unsaved::RunEnded) => return,
+                // The replay has given up because the run is ending, which isn't a failure.
                 Err(Unsaved::Unreplayed(Unreplayed::Abandoned)) => Ok(None),
                 Err(Unsaved::Unreplayed(Unreplayed::Failed(reason))) => {
                     self.fall_back_to_clone(&reason);
@@ -168,6 +175,7 @@ impl<D: Declaration> SnapshotWriter<D> {
                 }
                 Err(Unsaved::Failed(failure)) => Err(failure),
             };
+            // Let the feeder begin the next snapshot. The supervisor may be waiting for this one to end.
             self.handle.ports.is_snapshotting.set(false);
             self.show_outcome(saved);
             self.handle.ports.signals.supervisor.wake();
@@ -183,7 +191,8 @@ impl<D: Declaration> SnapshotWriter<D> {
     ) -> Result<Option<SnapshotStatus>, Failure> {
         let bytes = snapshot.states.iter().map(|state| state.bytes.len()).sum();
         let hash = snapshot.hash();
-        // A later replay may begin at this snapshot.
+        // A later snapshot by replay may begin at this snapshot. That replay checks its starting states
+        // against `hash`, and continues `digest`, which is a running hash of the calls' results.
         self.replayer.add_baseline(Baseline { next: snapshot.cursor.next, hash: Some(hash), digest });
         let saved = self.save_or_verify(snapshot, hash, pause, occasion);
         self.note_cost(Sizing { bytes, time: pause }, occasion.began.elapsed(), occasion.interval);
@@ -219,7 +228,7 @@ impl<D: Declaration> SnapshotWriter<D> {
         }
     }
 
-    /// Asks for another snapshot, for which the live stages clone their states.
+    /// Warns that a snapshot by replay didn't work, and asks for another snapshot, by clone.
     fn fall_back_to_clone(&self, reason: &str) {
         let ports = &self.handle.ports;
         let reason =
@@ -242,7 +251,8 @@ impl<D: Declaration> SnapshotWriter<D> {
     }
 
     /// Assembles a snapshot from every stage's part, once the effects and the outputs of all earlier calls
-    /// are complete.
+    /// are complete. `cursor`, `continued` and `inboxes` are the feeder's part. `continued` identifies the
+    /// client of the next entry, if the snapshot falls between calls that one client has sent together.
     fn collect(
         &self,
         parts: &Receiver<Part>,
@@ -255,6 +265,8 @@ impl<D: Declaration> SnapshotWriter<D> {
         let encoded_states = self.encode_states(received.states, cursor.next, received.digest)?;
 
         self.wait_for_effects(cursor.next)?;
+        // An effect that works in batches completes its work only at the end of a batch. A recovery from this
+        // snapshot wouldn't repeat the calls of an unfinished batch, so their work could be lost.
         if let Some(effect) = received.unfinished_effect {
             return Err(self.unfinished_batch(effect).into());
         }
@@ -286,6 +298,7 @@ impl<D: Declaration> SnapshotWriter<D> {
         let is_by_replay = self.handle.ports.is_snapshot_replayed.get();
         let mut states = if is_by_replay { self.replay(sent, next, digest)? } else { sent };
         states.sort_by_key(|state| state.worker);
+        // `frozen` is a closure that owns a copy of the state, and encodes it.
         Ok(states.into_iter().map(|state| (state.frozen)()).collect())
     }
 
@@ -306,9 +319,11 @@ impl<D: Declaration> SnapshotWriter<D> {
         Ok(saved)
     }
 
-    /// Computes the states for a snapshot by replaying the log up to `next`. For such a snapshot, the live
-    /// workers send `checks` instead of their states. These run first, and fail if a replay would share data
-    /// with a live state.
+    /// Computes the states for a snapshot by replaying the log up to `next`. The replay must arrive at
+    /// `digest`, the live run's hash of the calls' results.
+    ///
+    /// For such a snapshot, each live worker sends a check in place of its state. The `checks` run first, and
+    /// fail if a replay would share data with a live state.
     fn replay(
         &self,
         checks: Vec<FrozenState>,
@@ -322,7 +337,7 @@ impl<D: Declaration> SnapshotWriter<D> {
         self.handle.ports.is_replaying.set(true);
         let states = self.replayer.states(&target);
         self.handle.ports.is_replaying.set(false);
-        // Wake whoever waits for the replay to end.
+        // Wake whoever waits for the replay to end, such as the supervisor of a service that is stopping.
         self.shared.signals.supervisor.wake();
         self.shared.gate.changed.notify(usize::MAX);
         states.map_err(Unsaved::Unreplayed)
@@ -333,7 +348,8 @@ impl<D: Declaration> SnapshotWriter<D> {
     fn wait_for_effects(&self, next: Sequence) -> Result<(), Unsaved> {
         let ports = &self.handle.ports;
         while ports.effects.iter().any(|effect| self.has_work_below(effect, next)) {
-            // A run that is set aside writes no more snapshots, because another run has replaced it.
+            // A run is set aside if an effect is stuck. Another run then replaces it, and writes the
+            // snapshots.
             if ports.is_stopping.get() || ports.side_run.is_aside() {
                 return Err(Unsaved::RunEnded);
             }
@@ -346,8 +362,9 @@ impl<D: Declaration> SnapshotWriter<D> {
     /// Whether an effect still has to handle a call below `next`, or has an uncommitted follow-up call for
     /// one.
     fn has_work_below(&self, effect: &EffectPort, next: Sequence) -> bool {
-        // This run's own effects have sent their parts, so they can't be behind. But after an effect was
-        // stuck, an earlier run (the side run) may be running the effects instead.
+        // The position matters only if there is a side run: an earlier run that was set aside for a stuck
+        // effect, and that runs the effects in place of this run. Otherwise the effects have reached `next`,
+        // because they have sent their parts.
         if self.handle.ports.has_side_run.get() && effect.next() < next {
             return true;
         }
@@ -355,8 +372,9 @@ impl<D: Declaration> SnapshotWriter<D> {
         uncommitted.calls.front().is_some_and(|follow_up| follow_up.cause.sequence < next)
     }
 
-    /// Waits until the outputs up to this receipt's are durable, because a recovery from the snapshot won't
-    /// produce them again. Then moves `outputs_hold` to the last of them.
+    /// Waits until the receipt's output and all earlier outputs are durable, because a recovery from the
+    /// snapshot won't produce them again. Then moves `outputs_hold` to the receipt's output, so that
+    /// retention may remove the earlier ones.
     fn wait_for_outputs(&self, receipt: &Receipt) -> Result<(), Failure> {
         let last_output = receipt.wait_unless_broken().map_err(outputs::unavailable)?;
         self.outputs_hold.advance(last_output);
@@ -368,8 +386,9 @@ impl<D: Declaration> SnapshotWriter<D> {
     /// `outputs_hold` keeps that output, because a recovery reads it to find where to resume.
     fn release_last_output(&self, produced: Produced) -> Result<(), Failure> {
         let count = produced.count as Sequence;
-        // If the stream is empty, a recovery takes its first sequence for the number of outputs so far. That
-        // is right only if the stream has had exactly these `count` events.
+        // If retention has emptied the output stream, a recovery uses the stream's first sequence as the
+        // number of outputs so far. That is right only if the stream has had exactly the `count` outputs that
+        // were produced before the snapshot.
         let has_no_other_events = self.outputs.committed() == count && self.outputs.next_sequence() == count;
         if !has_no_other_events || self.outputs.retention_age().is_none() {
             return Ok(());
@@ -382,14 +401,17 @@ impl<D: Declaration> SnapshotWriter<D> {
         Ok(())
     }
 
-    /// Compares this replica's hash with the leader's, and fails the run if they differ. A new snapshot also
-    /// clears the status's `snapshot_problem`.
+    /// Compares this replica's hash with the leader's, and fails the run if they differ. If the leader's hash
+    /// hasn't arrived yet, `verify` keeps this one, and the comparison happens when it arrives. A new
+    /// snapshot also clears the status's `snapshot_problem`.
     fn compare_with_leader(&self, hash: SnapshotHash) {
         if let Err(failure) = lock(&self.snapshot_hashes).verify(hash) {
             self.handle.ports.fail(failure);
         }
         self.shared.update(|current| {
-            // A recovery also replays old `Entry::Snapshot`s. Only a new snapshot replaces a damaged one.
+            // The problem may be a damaged snapshot that the recovery has ignored, and only a new snapshot
+            // replaces that one. A snapshot up to `recovery_to` isn't new: the recovery has replayed an old
+            // `Entry::Snapshot`.
             let is_new_snapshot = hash.next > current.status.recovery_to;
             if is_new_snapshot {
                 current.status.snapshot_problem = None;
@@ -424,8 +446,8 @@ impl<D: Declaration> SnapshotWriter<D> {
         pause: Duration,
         is_logged: bool,
     ) -> Result<SnapshotStatus, Failure> {
-        // The positions come first, so that the effects aren't repeated even if a recovery falls back to an
-        // older snapshot.
+        // Store the effects' positions before the snapshot, so that the effects aren't repeated even if a
+        // recovery falls back to an older snapshot.
         self.store_effect_positions()?;
         self.forget_removed_calls(&mut snapshot)?;
         self.add_samples(&mut snapshot)?;
@@ -455,12 +477,13 @@ impl<D: Declaration> SnapshotWriter<D> {
         }
         let first_retained = self.log.first_sequence().map_err(Failure::storage)?;
         snapshot.replies.forget_before(first_retained);
-        // The previous snapshot's samples hold inputs, which the new samples would take over.
+        // `add_samples` would reuse the previous snapshot's sample inputs, whose calls may have been removed.
         self.samples.clear();
         Ok(())
     }
 
-    /// Gives the snapshot samples of recent inputs, and keeps them for the next snapshot.
+    /// Adds samples to the snapshot, and keeps them for the next snapshot. A sample is a recent input, with
+    /// the workers to which it is routed. A later build routes it again, to notice changed shard keys.
     fn add_samples(&mut self, snapshot: &mut Snapshot) -> Result<(), Failure> {
         let manifest = snapshot.manifest.as_ref().expect("a new snapshot has a manifest");
         let inputs = recent_inputs::<D>(&self.log, snapshot.cursor.next, &self.skipped, &self.samples)?;

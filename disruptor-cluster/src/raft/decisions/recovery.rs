@@ -1,10 +1,15 @@
 //! Which replica continues a group that has lost its majority.
+//!
+//! A *group* is a Raft group: the replicas of one stream. A `Standing` is what one surviving replica reports
+//! about itself. Its `history` is an id that names its Raft log, `last` is the id of that log's last entry,
+//! `end` is the sequence after its last event, and `past` says where its stream's events come from.
 
 use std::collections::BTreeSet;
 
 use crate::raft::formats::message::{Past, Standing};
 
-/// Whether at least one of these replicas leads, and all that lead belong to the same history.
+/// Whether the group has a leader. This is false if no replica leads, and also if replicas lead in different
+/// histories, that is, in separate Raft logs.
 pub(crate) fn is_led(all: &[Standing]) -> bool {
     let led: BTreeSet<_> = all.iter().filter(|it| it.is_leader).map(|it| it.history).collect();
     led.len() == 1
@@ -17,14 +22,15 @@ fn is_of_latest_generation(replica: &Standing, all: &[Standing]) -> bool {
     if replica.generation() == latest {
         return true;
     }
-    // A replica that has lost its checkpoint has forgotten its generation. It still counts if there has been
-    // only one, because it can't belong to an earlier one.
+    // A replica that has lost its checkpoint file has forgotten its generation. If the latest generation is
+    // the first one, the replica still counts, because there is no earlier one that it could belong to.
     let has_forgotten_generation = replica.past == Past::Nothing;
     let is_first_generation = latest == Some(0);
     has_forgotten_generation && is_first_generation
 }
 
-/// Whether the group has been on NATS, and none of these replicas has any event from Raft.
+/// Whether the group is moving from NATS to Raft: some replica's events come from NATS, no replica knows of a
+/// Raft log, and no replica has events from elsewhere.
 pub(crate) fn is_migrating(all: &[Standing]) -> bool {
     let is_from_nats = |it: &Standing| matches!(it.past, Past::Nats(_));
     let has_log = all.iter().any(|it| it.lineage().is_some() || it.last.is_some());
@@ -35,7 +41,9 @@ pub(crate) fn is_migrating(all: &[Standing]) -> bool {
 /// Returns the replica that has lost the least, among those of the latest generation.
 pub(crate) fn best_survivor(all: &[Standing]) -> Option<&Standing> {
     if is_migrating(all) {
-        // The longest replica may be a deposed leader, whose last events were never committed.
+        // Choose by the rank in `Past::Nats`, because the replica with the highest rank has everything that
+        // was acknowledged. The longest replica may be a deposed leader, whose last events were never
+        // committed.
         return all.iter().max_by_key(|it| it.past);
     }
     let candidates = || all.iter().filter(|it| is_of_latest_generation(it, all));
@@ -56,8 +64,9 @@ pub(crate) fn best_survivor(all: &[Standing]) -> Option<&Standing> {
     })
 }
 
-/// Returns a replica that has more events than the `best` survivor, and was left out only because its
-/// generation is unknown. Its events may have been acknowledged or replaced, and only an operator can tell.
+/// Returns a replica that has more events than the `best` survivor, but that `best_survivor` has left out
+/// because the replica's generation is unknown. Its extra events may have been acknowledged, or a later
+/// generation may have replaced them. Only an operator can tell which.
 pub(crate) fn longer_of_unknown_generation<'a>(all: &'a [Standing], best: &Standing) -> Option<&'a Standing> {
     let is_left_out = |it: &Standing| it.generation().is_none() && !is_of_latest_generation(it, all);
     all.iter().find(|it| is_left_out(it) && it.end > best.end)

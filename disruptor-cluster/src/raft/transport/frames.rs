@@ -1,6 +1,7 @@
 //! Writes and reads frames.
 //!
-//! A frame is its body's length and its call's number, both `u64` and little-endian, and then the body.
+//! A frame has a *head* and a body. The head is the body's length and the call's number, both `u64` and
+//! little-endian. A *call* here is a request to another node, and its reply has the same number.
 //!
 //! One thread runs all connections of a node, and its peers hold elections if it sends no pings for a lease.
 //! An entry can be as large as a request, so that thread must never process a large append in one go:
@@ -23,8 +24,8 @@ const STEP_BYTES: usize = 1 << 20;
 /// Small frames share a buffer of this size. A larger frame gets a buffer of its own.
 const BUFFER_BYTES: usize = 64 << 10;
 
-/// The buffer for a frame grows by at most this much, so that a wrong length can't allocate the memory. This
-/// exceeds the largest event, because growing again may copy the buffer.
+/// The buffer for a frame grows by at most this much at a time, so that a wrong length in a head can't cause
+/// a huge allocation. The limit exceeds the largest event, because growing again may copy the buffer.
 const MAX_GROWTH_BYTES: usize = 256 << 20;
 
 /// Frames that wait to be written.
@@ -110,7 +111,8 @@ fn make_room(buffer: &mut BytesMut, missing_bytes: usize) {
     let smallest_read = BUFFER_BYTES / 16;
     let useful_read = missing_bytes.clamp(smallest_read, BUFFER_BYTES);
     if room < useful_read {
-        // Without spare room, a large buffer would grow again just before its frame is whole.
+        // Reserve a little more than a large frame needs. Otherwise the room would fall below `smallest_read`
+        // just before the frame is whole, and the large buffer would grow, and may be copied, once more.
         let spare_bytes = if missing_bytes >= LARGE_BYTES { smallest_read } else { 0 };
         buffer.reserve(missing_bytes.max(BUFFER_BYTES) + spare_bytes);
     }
@@ -128,7 +130,8 @@ fn receive_whole_frames(buffer: &mut BytesMut, receive: &mut impl FnMut(u64, Byt
         }
         receive(number, buffer.split_to(frame_bytes).freeze().slice(HEAD_BYTES..));
         if frame_bytes > 16 * BUFFER_BYTES {
-            // The buffer would otherwise keep the memory of this large frame.
+            // Copy the remaining bytes into a new buffer. They share an allocation with the large frame, and
+            // would keep that memory from being freed.
             *buffer = BytesMut::from(&buffer[..]);
         }
     }

@@ -8,7 +8,7 @@ use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 pub(super) enum Media {
     Json,
     Lines,
-    /// The content type that curl sends by default, whatever the body is.
+    /// No content type, or the one that curl sends by default for any body. The body may be JSON or text.
     Unknown,
     /// A single event with arbitrary bytes.
     Bytes,
@@ -18,7 +18,7 @@ impl Media {
     pub(super) fn of(headers: &HeaderMap) -> Self {
         let media = headers.get(CONTENT_TYPE).map_or("", |media| media.to_str().unwrap_or_default());
         let media = media.split(';').next().unwrap_or_default().trim();
-        // The most common type needs no copy in lower case.
+        // A fast path for the most common type, which avoids allocating the lower-case copy below.
         if media == "application/json" {
             return Self::Json;
         }
@@ -29,8 +29,8 @@ impl Media {
             | "application/jsonl"
             | "application/x-jsonlines"
             | "application/jsonlines" => Self::Lines,
-            // If a body has neither a specific content type nor a `Content-Length`, treat it as a stream of
-            // NDJSON lines.
+            // curl sends the form type by default, so that type says as little as a missing one. If such a
+            // body has no `Content-Length` either, treat it as a stream of NDJSON lines.
             "" | "application/x-www-form-urlencoded" if headers.get(CONTENT_LENGTH).is_none() => Self::Lines,
             "" | "application/x-www-form-urlencoded" => Self::Unknown,
             media if media.ends_with("+json") => Self::Json,

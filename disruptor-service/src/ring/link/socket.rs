@@ -1,4 +1,7 @@
 //! The socket in a service's directory, through which the stage processes connect to the main process.
+//!
+//! The *main process* owns the service's log, and a *stage process* runs some of its stages. A *run* is one
+//! start of the service's ring and stages.
 
 use std::fs::{self, File, Permissions};
 use std::io;
@@ -12,7 +15,8 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 const FILE_NAME: &str = "stages.socket";
 
-/// Returns a short path to the socket, because a socket address is limited to 108 bytes.
+/// Returns a path to the socket that leads through the directory's file descriptor, and so is valid only
+/// while `directory` is open. The real path may exceed the 108 bytes that a socket address can hold.
 fn address(directory: &File) -> PathBuf {
     format!("/proc/self/fd/{}/{FILE_NAME}", directory.as_raw_fd()).into()
 }
@@ -21,7 +25,8 @@ fn address(directory: &File) -> PathBuf {
 /// replaces the previous ring, so stale files don't pile up after crashes.
 pub(crate) fn ring_name(directory: &Path, has_side_run: bool) -> io::Result<String> {
     let metadata = fs::metadata(directory)?;
-    // An earlier run that was set aside for a stuck effect still uses its ring, which must not be replaced.
+    // A side run is an earlier run that goes on beside this one, because one of its effects was stuck. It
+    // still uses the ring with the plain name, so this run needs another name.
     let suffix = if has_side_run { "-2" } else { "" };
     Ok(format!("service-{:x}-{:x}{suffix}", metadata.dev(), metadata.ino()))
 }
@@ -53,7 +58,8 @@ impl Listener {
 
     /// Returns the next connection, or `None` after the timeout.
     pub(crate) fn accept(&self, timeout: Duration) -> io::Result<Option<UnixStream>> {
-        // This only waits. The socket doesn't block, so `accept` itself says if no connection has come.
+        // Wait for a connection or the timeout. The result isn't needed: the socket is non-blocking, so
+        // `accept` returns `WouldBlock` if no connection has come.
         is_readable(&self.socket, Some(timeout));
         match self.socket.accept() {
             Ok((stream, _)) => Ok(Some(stream)),

@@ -1,4 +1,8 @@
 //! A stage process's end of the connection to the main process.
+//!
+//! The *main process* owns the service's log, and a *stage process* runs some of its stages. The stages leave
+//! their outputs, timers, positions and failures in the `Ports` of their own process. This module sends those
+//! changes to the main process, which applies them to its own `Ports`.
 
 use std::io::{self, Write};
 use std::os::unix::net::UnixStream;
@@ -38,7 +42,7 @@ impl Uplink {
         Self(Mutex::new(Writer { stream, frames: Vec::new(), timers, positions }))
     }
 
-    /// Sends any changes to the ports, followed by this message.
+    /// Sends the main process whatever has changed in `ports`, and then this message.
     pub(crate) fn tell(&self, ports: &Ports, message: &Up, payload: &[u8]) {
         let mut writer = lock(&self.0);
         writer.put_changes(ports);
@@ -70,14 +74,15 @@ impl Writer {
         for warning in lock(&ports.warnings).drain(..) {
             put(&mut self.frames, &Up::Warning(warning), &[]);
         }
-        // The main process keeps the failure with the lowest sequence, so repeating a failure does no harm.
+        // Unlike a warning, a failure stays in the ports, so every call sends it again. That does no harm,
+        // because the main process keeps only the failure with the lowest sequence.
         if let Some(failure) = ports.failure() {
             put(&mut self.frames, &Up::Failed(failure), &[]);
         }
     }
 
-    /// Buffers what is new for each worker: its outputs, its timers, and its offer, which is its answer to
-    /// the question which scheduled calls are due.
+    /// Buffers what is new for each worker: its outputs, a summary of its timers, and its offer. An offer
+    /// lists the worker's scheduled calls that are due. The worker makes one when the main process asks.
     fn put_worker_changes(&mut self, ports: &Ports) {
         for (worker, (port, sent)) in ports.workers.iter().zip(&mut self.timers).enumerate() {
             let mut outputs = lock(&port.outputs);
@@ -98,12 +103,13 @@ impl Writer {
         }
     }
 
-    /// Buffers each effect's new position and follow-up calls, and its error.
+    /// Buffers each effect's new position, its follow-up calls and its error. A follow-up call is a call that
+    /// the effect makes to its own service. It waits in the effect's outbox, which this function empties.
     fn put_effect_changes(&mut self, ports: &Ports) {
         for (effect, (port, sent_position)) in ports.effects.iter().zip(&mut self.positions).enumerate() {
             let follow_ups = Vec::from(port.change_outbox(|outbox| std::mem::take(&mut outbox.calls)));
-            // Read the position after emptying the outbox, because a follow-up in the outbox keeps the
-            // position from passing the call that has caused it.
+            // Read the position only after emptying the outbox. A follow-up in the outbox holds the position
+            // at the call that has caused it, so `change_outbox` may just have advanced the position.
             let next = port.next();
             if next > *sent_position || !follow_ups.is_empty() {
                 *sent_position = next;
