@@ -1,4 +1,8 @@
 //! Encrypts packets, and proves that they come from a node with the same secret.
+//!
+//! A *packet* is a byte that names its format, and its content. To *seal* it is to wrap it in a *datagram*:
+//! `MAGIC`, the mode (`PLAIN` or `ENCRYPTED`), the format, and then either the plain content, or a nonce and
+//! the encrypted content with its authentication tag.
 
 use std::fmt;
 
@@ -87,6 +91,7 @@ impl Seal {
         let mut nonce = [0; NONCE_BYTES];
         SysRng.try_fill_bytes(&mut nonce).ok()?;
         let head = [MAGIC, ENCRYPTED, *format];
+        // As associated data (`aad`), the head is authenticated, though it isn't encrypted.
         let payload = Payload { msg: content, aad: &head };
         let sealed = cipher.encrypt(&XNonce::from(nonce), payload).ok()?;
         Some([&head, &nonce[..], &sealed].concat())
@@ -104,10 +109,12 @@ impl Seal {
                 let open = |cipher: &XChaCha20Poly1305| {
                     cipher.decrypt(&XNonce::from(nonce), Payload { msg: sealed, aad: &head }).ok()
                 };
+                // Try each key. While the secret is being rotated, the sender may encrypt with any of them.
                 self.0.iter().find_map(open).ok_or(Refused::Unreadable)?
             }
             _ => return Err(Refused::Unreadable),
         };
+        // The packet begins with its format, which `close` has moved into the head.
         Ok([&[format], &content[..]].concat())
     }
 }

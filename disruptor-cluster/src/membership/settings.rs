@@ -118,6 +118,8 @@ impl Settings {
             return Err(Error::Name { name: self.name.clone() });
         }
         let wrong = |setting, value: String, remedy| Err(Error::Setting { setting, value, remedy });
+        // This is the address that other nodes are told to use. `0.0.0.0` is fine to bind, but can't be
+        // dialled.
         let advertised = self.advertise.unwrap_or(self.bind);
         if advertised.ip().is_unspecified() {
             let hint = "set the address at which other nodes can reach this node";
@@ -129,6 +131,7 @@ impl Settings {
             let hint = "use an address that is valid on all networks";
             return wrong("advertise", advertised.to_string(), hint);
         }
+        // Only `advertise` must have a port. In `bind`, port 0 lets the OS choose one.
         if let Some(address) = self.advertise.filter(|address| address.port() == 0) {
             return wrong(
                 "advertise",
@@ -136,6 +139,7 @@ impl Settings {
                 "set the port at which other nodes can reach this node",
             );
         }
+        // Without a secret, packets are neither encrypted nor authenticated. Allow that only on loopback.
         if self.secrets.is_empty()
             && let Some(address) =
                 [self.bind, advertised].into_iter().find(|address| !address.ip().is_loopback())
@@ -174,6 +178,10 @@ impl Settings {
         self.probe_interval / 3
     }
 
+    /// Returns the configuration for `foca`, the library that implements the gossip protocol SWIM.
+    ///
+    /// The library's packets are smaller than `packet_size` by `OVERHEAD_BYTES`, which this crate adds for
+    /// its header and the encryption. `check` has made sure that some bytes remain.
     pub(super) fn swim(&self) -> Config {
         let three = NonZeroUsize::new(3).expect("not zero");
         Config {

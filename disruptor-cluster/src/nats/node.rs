@@ -1,4 +1,9 @@
 //! The state of a replicated stream's thread, which outlasts each opening of the stream.
+//!
+//! The *host* is the application that uses the stream. The *log* is the stream's log in JetStream, and the
+//! *checkpoint* is the file that says how far this replica has followed it. Before an election, a candidate
+//! *polls* the other replicas. An operator *resolves* a stream (`cluster resolve`) by choosing the replica
+//! whose events count.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -62,6 +67,7 @@ pub(super) struct Node {
     unfit_until: Instant,
     /// Set when this node leaves permanently: the deadline for being removed from the voters.
     pub(super) leaves_until: Option<Instant>,
+    /// Set while an operator's request to make this replica authoritative is pending: when it expires.
     resolves_until: Option<Instant>,
     /// Whether the host has the stream.
     pub(super) is_given: bool,
@@ -142,7 +148,8 @@ impl Node {
 
     /// Updates the published status, and logs a change of role or leader.
     pub(super) fn publish_status(&mut self, is_available: bool, change: impl FnOnce(&mut Status)) {
-        // Show that this node's thread doesn't hang.
+        // The application's handle reads `renewed`. If that time is too old, it assumes that this thread
+        // hangs.
         *lock(&self.renewed) = Instant::now();
         self.status_publisher.publish_damage(self.healing.damage().as_ref());
         for line in self.status_publisher.publish_status(is_available, change) {
@@ -153,8 +160,12 @@ impl Node {
     /// Updates and returns this replica's `Standing`, its response to other replicas' polls. Also publishes
     /// the voters to operators.
     ///
-    /// `end` is the sequence after its last event. `is_attached` says whether the log continues its history.
+    /// `end` is the sequence after the replica's last event. `is_attached` says whether the log in JetStream
+    /// continues from this replica's events.
     pub(super) fn show(&mut self, checkpoint: &NatsCheckpoint, end: Sequence, is_attached: bool) -> Standing {
+        // A ballot identifies a leader's term. `ballot` is that of the last term that this replica has
+        // accepted. `rank` is that of the last term that it has caught up with, by which elections compare
+        // replicas.
         let standing = Standing {
             node: self.own_name().to_owned(),
             ballot: checkpoint.ballot(),
@@ -187,8 +198,8 @@ impl Node {
         });
     }
 
-    /// Returns the voters of the current term. A vote belongs to a disk, so this node is left out if it has
-    /// lost the disk with which it became a voter.
+    /// Returns the voters of the current term. A vote belongs to a node's directory, whose random id is
+    /// `instance`. So this node is left out if it has lost the directory with which it became a voter.
     fn voters_to_show(&self, checkpoint: &NatsCheckpoint) -> Roster {
         let voters = checkpoint.term.as_ref().map(|term| term.voters.clone()).unwrap_or_default();
         let this_disk_votes = voters.has(self.own_name(), Some(checkpoint.instance));
@@ -198,6 +209,7 @@ impl Node {
     /// Returns all warnings as one text, or `None` if there are none.
     fn warning_to_show(&self, checkpoint: &NatsCheckpoint) -> Option<String> {
         let mut warnings: Vec<&str> = Vec::new();
+        // `has_shrunk`: the stream once had at least three voters, and now has fewer.
         if checkpoint.has_shrunk() && self.is_quorum() {
             warnings.push(
                 "fewer than three replicas are left, so a power failure can lose acknowledged events; add a \
@@ -208,7 +220,7 @@ impl Node {
         if warnings.is_empty() { None } else { Some(warnings.join("; ")) }
     }
 
-    /// Returns the host's readiness. A damaged replica is never ready.
+    /// Returns whether the host could serve as the leader now. With a damaged replica, it is never ready.
     pub(super) fn readiness(&self) -> Readiness {
         match (self.host.readiness(), self.healing.damage()) {
             (Readiness::Ready, Some(damage)) => Readiness::NotReady(damage.message),
@@ -227,7 +239,8 @@ impl Node {
         Instant::now() >= self.unfit_until && self.leaves_until.is_none() && self.host.problem().is_none()
     }
 
-    /// Whether this node may stand for election.
+    /// Whether this node may stand for election. It needn't be ready to serve at once. `Barred` means that
+    /// its host would give wrong results.
     pub(super) fn can_lead(&self) -> bool {
         self.is_fit() && !matches!(self.host.readiness(), Readiness::Barred(_))
     }
@@ -235,23 +248,30 @@ impl Node {
     /// Whether this node could serve immediately. Other nodes defer to a node, or hand over to it, only if it
     /// is ready.
     pub(super) fn is_ready(&self) -> bool {
+        // `uses_reserve` means that the disk is full, and the replica writes into the space that it should
+        // leave free.
         self.is_fit() && !self.room.uses_reserve && self.readiness() == Readiness::Ready
     }
 
-    /// Notifies the host that the replica is restored, unless the host has already been notified.
+    /// Tells the host that the replica is restored: it has the notes and saved states that belong to its
+    /// events. Does nothing if the host has been told already.
     pub(super) fn set_restored(&mut self) {
         if !std::mem::replace(&mut self.is_restored, true) {
             self.host.restored();
         }
     }
 
-    /// Keeps this node from leading for a while.
+    /// Keeps this node from leading for a while, after its disk or its host has failed.
     pub(super) fn set_unfit(&mut self) {
         self.unfit_until = Instant::now() + self.lease() * UNFIT_LEASES;
+        // Update the response to polls at once, so that no other node defers to this one.
         self.standing.send_modify(|standing| standing.can_lead = false);
     }
 
     /// Handles a command, or `None` if the channel is closed. Returns whether the node should stop.
+    ///
+    /// A request to lead, to leave or to resolve is only recorded here, with its deadline. The standby's loop
+    /// acts on it later.
     pub(super) fn handle_command(&mut self, command: Option<Command>) -> bool {
         let until = |limit: Duration| Instant::now() + limit.min(MAX_PROMOTION_TIMEOUT);
         match command {
@@ -296,7 +316,9 @@ impl Node {
     pub(super) async fn pause(&mut self, problem: &Error) -> bool {
         let is_available = false;
         self.publish_status(is_available, |status| status.problem = Some(problem.to_string()));
+        // End an operator's request to resolve if it has timed out, so that the status stops showing it.
         self.expire_resolving();
+        // A timeout is the usual case, and means that no command has arrived.
         let command = tokio::time::timeout(RETRY_DELAY, self.commands.recv()).await;
         let is_told_to_stop = command.is_ok_and(|command| self.handle_command(command));
         is_told_to_stop || self.leaves_until.is_some_and(|until| Instant::now() >= until)
@@ -305,6 +327,7 @@ impl Node {
 
 impl Drop for Node {
     fn drop(&mut self) {
+        // If the host still has the stream, make it drop its handles.
         if self.is_given {
             self.host.release();
         }

@@ -27,6 +27,7 @@ impl Update {
         match self {
             Self::Progress(consumers) => furthest(consumers),
             Self::State(part) => part.next,
+            // These wait for no event. A dead letter's `next` is its own number, and no event's sequence.
             Self::DeadLetter(_) | Self::Removed(_) => 0,
         }
     }
@@ -44,6 +45,7 @@ pub(crate) struct StatePart {
 }
 
 impl StatePart {
+    /// Returns the entire state as a single chunk.
     pub(crate) fn whole(SavedState { consumer, next, bytes }: SavedState) -> Self {
         Self { consumer, next, offset: 0, total: bytes.len(), bytes }
     }
@@ -74,6 +76,7 @@ pub(crate) struct ConsumerProgress {
 }
 
 impl ConsumerProgress {
+    /// Returns the approximate size of this value.
     pub(crate) fn bytes(&self) -> usize {
         size_of::<Self>() + self.consumer.len() + self.outcomes.len()
     }
@@ -112,14 +115,16 @@ impl Letters {
         if stored.is_empty() {
             return Ok(Self { stored, has_more: false });
         }
-        // A limit of one byte is enough to see whether another letter follows.
+        // Check whether another letter follows. With a limit of one byte, the read returns at most one
+        // letter.
         let following = source.dead_letters(from + stored.len() as Sequence, 1)?;
         Ok(Self { stored, has_more: !following.is_empty() })
     }
 }
 
-/// Whether this consumer's changes are acknowledged only once they are replicated. That holds for groups and
-/// notes. The notes with a service's snapshot are exempt, because a standby can compute them from the events.
+/// Whether a change to this consumer's state is acknowledged only once it is replicated. That holds for
+/// consumer groups and notes, which are stored as consumers with these name prefixes. The notes with a
+/// service's snapshot are exempt, because a standby can compute them from the events.
 pub(crate) fn is_awaited(consumer: &str) -> bool {
     consumer.starts_with("_group-")
         || (consumer.starts_with("_note-") && !consumer.starts_with(SNAPSHOT_NOTE_PREFIX))

@@ -53,6 +53,8 @@ pub enum Consistency {
 /// there is no replica.
 #[must_use]
 pub fn copy_id(directory: &Path) -> Option<u64> {
+    // Despite its name, `NatsCheckpoint` is the file `replica.json`, which replicas on Raft have too. A file
+    // that can't be read counts as no replica.
     checkpoint::NatsCheckpoint::stored(directory).ok().flatten().map(|checkpoint| checkpoint.id)
 }
 

@@ -1,4 +1,7 @@
 //! Reports agents that are stuck, fall behind or keep failing.
+//!
+//! An agent can have several *workers*. The lists called `agents` have one item for each worker, and an agent
+//! without workers counts as its own worker.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -93,11 +96,13 @@ impl Problems {
 }
 
 impl Probe {
+    /// Reads the status of each worker, and derives from it the input for the alert rules.
     fn read(&self) -> Vec<Probed> {
         let statuses = self.lags.statuses(&self.agents);
         let lags: Vec<_> = statuses.iter().map(|status| status.lag).collect();
         let read = |(index, status): (usize, AgentStatus)| {
-            // Messages that an upstream agent hasn't handled yet don't wait for this agent.
+            // An agent's lag includes the messages that its upstream agents haven't handled yet. It can't
+            // take those, so subtract them. `waiting` is the part of the lag that is this agent's own.
             let held_back = self.upstream[index].iter().map(|upstream| lags[*upstream]).max().unwrap_or(0);
             let waiting = status.lag.saturating_sub(held_back);
             let latency = self.agents[index].recent_latency(&status.histogram);
@@ -116,9 +121,11 @@ impl Probe {
             let now = Instant::now();
             for (agent, probed) in self.read().into_iter().enumerate() {
                 let tracker = &mut trackers[agent];
+                // The tracker keeps earlier readings, because some rules depend on how they change over time.
                 tracker.record(probed.reading, now);
                 for violation in tracker.violations(&limits) {
                     let reason = violation.reason;
+                    // Report a problem only when it appears, and not again in each round while it lasts.
                     let is_new = problems.insert(agent, reason);
                     if is_new {
                         hook(&Alert { reason, agent: probed.status.clone(), latency: probed.recent_latency });
@@ -138,6 +145,7 @@ impl<M: MessageType> Engine<M> {
 
     /// Returns the workers of the agents directly upstream of this agent, as indices into `self.agents`.
     fn upstream_workers(&self, agent: &str) -> Vec<usize> {
+        // `order` pairs each agent's name with the names of its direct upstream agents.
         let is_upstream = |worker: &Shared| {
             self.order.iter().any(|(name, upstream)| name == agent && upstream.contains(&worker.agent))
         };

@@ -46,6 +46,7 @@ impl Stopper {
 
     /// Sleeps for this time, or until [`stop`](Self::stop) is called. Returns whether it was stopped.
     pub fn sleep(&self, time: Duration) -> bool {
+        // If the addition overflows, the deadline is `None`, and only `stop` ends the wait.
         self.core.signal.wait_until(Instant::now().checked_add(time), || self.is_stopped())
     }
 }

@@ -18,7 +18,7 @@ const MAX_SYNC_TIME: Duration = Duration::from_secs(10);
 /// The file, in the data directory. No pipeline can have this name.
 const FILE: &str = "probe.tmp";
 
-/// When the running probe began.
+/// Holds the time at which the running probe began, or `None` between probes. A probe is one write and sync.
 #[derive(Debug, Default)]
 pub(super) struct DiskProbe(Mutex<Option<Instant>>);
 
@@ -30,14 +30,16 @@ impl DiskProbe {
         let mut due = Instant::now() + PROBE_INTERVAL;
         move || {
             if Instant::now() >= due {
-                // An error is a response, too. The pipelines report a full or broken disk themselves.
+                // Ignore an error: it shows that the disk responds. The pipelines report a full or broken
+                // disk themselves.
                 let _ = self.watch(|| sync(&path, &mut file));
                 due = Instant::now() + PROBE_INTERVAL;
             }
         }
     }
 
-    /// Runs a probe, and records meanwhile when it began.
+    /// Runs a probe. While it runs, its start time is stored, so that `problem` can notice a probe that
+    /// hangs.
     fn watch<T>(&self, call: impl FnOnce() -> T) -> T {
         *lock(&self.0) = Some(Instant::now());
         let result = call();
@@ -61,7 +63,7 @@ fn sync(path: &Path, file: &mut Option<File>) -> io::Result<()> {
         Some(file) => file,
         None => {
             let new = File::create(path)?;
-            // The open file needs no name, so nothing is left behind.
+            // Unlink the file at once. The open handle stays usable, and no file is left behind at exit.
             fs::remove_file(path)?;
             file.insert(new)
         }

@@ -64,8 +64,8 @@ impl Connection {
         self.0.ends_when_closed.store(true, Ordering::Relaxed);
     }
 
-    /// Cancels [`close_after`](Self::close_after), because a proxy may reuse the connection for requests with
-    /// other tokens.
+    /// Cancels `close_after` when its request is over. A proxy may reuse the connection for requests with
+    /// other tokens, and those must not be cut off when the earlier request loses its permission.
     pub(super) fn keep_open(&self) {
         *lock(&self.0.closer) = None;
     }
@@ -87,8 +87,8 @@ impl Connection {
         self.0.ends_when_closed.store(false, Ordering::Relaxed);
     }
 
-    /// Whether the client of a streaming response has disconnected. If it hasn't, the task will be woken when
-    /// the client disconnects.
+    /// Whether the client has disconnected during a response that called `end_when_closed`. If the client is
+    /// still there, this registers the task to be woken when the socket becomes readable.
     pub(super) fn is_abandoned<R: AsyncRead + Unpin>(
         &self,
         input: &Input<R>,
@@ -119,7 +119,8 @@ struct Metered<R> {
 }
 
 impl<R: AsyncRead> Metered<R> {
-    /// Returns the size of the largest read that doesn't fill the reserved buffer.
+    /// Returns the limit for one read: one byte less than the memory reserved for hyper's read buffer. Hyper
+    /// doubles its buffer when a read fills it, so this limit keeps the buffer within the reservation.
     fn max_read_bytes(&self) -> usize {
         self.buffer.bytes().max(FIRST_BUFFER_BYTES) - 1
     }
@@ -127,10 +128,12 @@ impl<R: AsyncRead> Metered<R> {
     /// Updates the reservations after a read of `bytes` bytes, and limits the next read to the reserved
     /// buffer. Fails if the budget has no room for a long request head.
     fn count(&mut self, bytes: usize) -> io::Result<()> {
+        // A read that reaches the limit suggests that more input is waiting, so larger reads would help.
         let has_reached_limit = bytes == self.max_read_bytes();
         if has_reached_limit {
             self.allow_larger_reads();
         }
+        // `Take` limits the total of all reads. Setting its limit after each read makes it a limit per read.
         let next_limit = self.max_read_bytes() as u64;
         self.reader.get_mut().set_limit(next_limit);
         self.count_head(bytes)
@@ -148,6 +151,7 @@ impl<R: AsyncRead> Metered<R> {
     fn count_head(&mut self, bytes: usize) -> io::Result<()> {
         let Some(earlier_bytes) = self.head_bytes else { return Ok(()) };
         self.head_bytes = Some(earlier_bytes + bytes);
+        // Only the earlier reads are known to be all head. This read may end the head, and contain a body.
         if earlier_bytes < LONG_HEAD_BYTES {
             return Ok(());
         }
@@ -174,6 +178,7 @@ impl<R: AsyncRead> Input<R> {
     pub(super) fn expect_head(&self, is_head: bool) {
         let mut metered = lock(&self.0);
         metered.head_bytes = if is_head { Some(0) } else { None };
+        // In both cases the previous head is complete, so free the memory that was reserved for it.
         metered.head.resize(0);
     }
 }
@@ -193,6 +198,7 @@ impl<R: AsyncRead + Unpin> AsyncRead for Input<R> {
         let mut metered = lock(&self.0);
         let before = into.filled().len();
         ready!(Pin::new(&mut metered.reader).poll_read(context, into))?;
+        // `count` sets the limit of the next read. It fails if a long request head exceeds the memory budget.
         Poll::Ready(metered.count(into.filled().len() - before))
     }
 }

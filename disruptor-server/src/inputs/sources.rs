@@ -18,6 +18,8 @@ pub(crate) struct Sources {
 }
 
 impl Sources {
+    /// Takes the directories that inputs may read, and the addresses on which they may listen. Returns a
+    /// problem for each address that can't be parsed.
     pub(crate) fn new(directories: &[PathBuf], addresses: &[String]) -> Result<Self, Vec<Problem>> {
         let mut found = Vec::new();
         let mut problems = Vec::new();
@@ -38,7 +40,7 @@ impl Sources {
         Ok(Self { directories: directories.to_vec(), addresses: found, is_local: false })
     }
 
-    /// Returns a copy for `disruptor run`.
+    /// Turns the allowlists off, as `disruptor run` needs.
     pub(crate) fn local(self) -> Self {
         Self { is_local: true, ..self }
     }
@@ -48,14 +50,17 @@ impl Sources {
         &self.directories
     }
 
-    /// Whether inputs may read a file or a pattern. [`may_read_real`](Self::may_read_real) checks the target
-    /// of a file that is a link.
+    /// Whether inputs may read a file or a pattern. The file itself may be a symlink, whose target
+    /// `may_read_real` must check.
     pub(super) fn may_read(&self, path: &Path) -> bool {
+        // `is_below_any` resolves the symlinks of the first of these ancestors that exists, so that no linked
+        // directory leads out of the allowed ones. `skip(1)` leaves out the file itself.
         self.is_local || is_below_any(path, path.ancestors().skip(1), &self.directories)
     }
 
     /// Whether inputs may read a file, given its path with symlinks resolved.
     pub(super) fn may_read_real(&self, path: &Path) -> bool {
+        // An allowed directory's own path may contain symlinks, so compare with its resolved path too.
         let is_below = |allowed: &PathBuf| {
             path.starts_with(allowed) || allowed.canonicalize().is_ok_and(|allowed| path.starts_with(allowed))
         };

@@ -21,6 +21,7 @@ type Job = Box<dyn FnMut(&Waker) -> Poll<()> + Send>;
 pub(super) struct Runner {
     name: String,
     progress: Arc<Progress>,
+    /// Present if the pipeline can become idle. The runner uses only its timer, for retries.
     policy: Option<IdlePolicy>,
     /// Wakers take this lock, so it must not be held during a call to the stream.
     state: Mutex<State>,
@@ -33,12 +34,14 @@ struct State {
     has_thread: bool,
     /// Whether the runner was woken while its thread was running the job.
     is_woken: bool,
+    /// The timer for the next attempt to create a thread. Dropping it cancels the attempt.
     retry: Option<Alarm>,
 }
 
 impl Runner {
-    /// Starts the job. Without a `policy`, this fails if the OS can't create a thread. With a policy, the
-    /// runner reports the error to `progress`, and retries.
+    /// Starts the job on a new thread. `policy` is present if the pipeline can become idle. If the OS can't
+    /// create a thread, the runner reports that to `progress`, and retries on the policy's timer. Without a
+    /// policy, there is no timer, so this fails instead.
     pub(super) fn start(
         name: &str,
         progress: Arc<Progress>,
@@ -53,6 +56,7 @@ impl Runner {
     /// can't create a thread, a runner with a policy schedules a retry, and any other returns the error.
     fn ensure_thread(self: Arc<Self>) -> io::Result<()> {
         let mut state = lock(&self.state);
+        // `run` calls the job only while this flag is set, so a new thread needs it too.
         state.is_woken = true;
         if state.has_thread || state.job.is_none() {
             return Ok(());
@@ -66,6 +70,7 @@ impl Runner {
             Err(error) => {
                 let Some(policy) = &self.policy else { return Err(error) };
                 self.progress.set_error(system::explain(&format_args!("cannot start a thread: {error}")));
+                // The timer wakes this runner, which calls this function again.
                 state.retry = Some(policy.wake_at(Instant::now() + RETRY_DELAY, Arc::clone(&self).into()));
             }
         }
@@ -95,8 +100,8 @@ impl Runner {
 
 impl Wake for Runner {
     fn wake(self: Arc<Self>) {
-        // The error can be ignored: only a runner with a policy is ever woken, and such a runner retries
-        // automatically.
+        // `ensure_thread` fails only without an idle policy. Such a runner is never woken, because its job
+        // keeps the first thread until it is done.
         let _ = self.ensure_thread();
     }
 }

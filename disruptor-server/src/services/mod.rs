@@ -73,6 +73,7 @@ pub(crate) fn is_plain_name(name: &str) -> bool {
     !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'))
 }
 
+/// Returns a problem for each name of a query that is invalid, or that repeats an earlier one.
 fn check_query_names(service: &str, names: &[String]) -> Vec<Problem> {
     let check = |(index, name): (usize, &String)| {
         let (fault, help) = if !is_plain_name(name) {
@@ -90,6 +91,7 @@ fn check_query_names(service: &str, names: &[String]) -> Vec<Problem> {
 
 /// Whether the definition describes the log of a service.
 pub(crate) fn is_log(definition: &Definition) -> bool {
+    // Both pipelines of a service name it in `service`, but only the log has the service's own name.
     definition.service.as_ref() == Some(&definition.name)
 }
 
@@ -98,7 +100,8 @@ pub(crate) fn is_log(definition: &Definition) -> bool {
 pub(crate) struct Services(Arc<BTreeMap<String, Arc<ServiceHost>>>);
 
 impl Services {
-    /// Returns an error if a name is invalid, or if two services would share a pipeline.
+    /// Checks the services, and connects the channels between them. Fails if a name is invalid, if two
+    /// services would share a pipeline, if a service already runs, or if a channel can't be connected.
     pub(crate) fn new(added: &[(String, Arc<dyn Backend>)]) -> Result<Self, Vec<Problem>> {
         let mut hosts = BTreeMap::new();
         let mut problems = Vec::new();
@@ -124,12 +127,14 @@ impl Services {
             return Err(problems);
         }
         let services = Self(Arc::new(hosts));
+        // Connect without a relay to other servers. A server of a cluster later connects again, with its
+        // relay.
         services.connect(None).map_err(|error| vec![Problem::new(error.to_string())])?;
         Ok(services)
     }
 
-    /// Lets the services send messages to each other. `relay` reaches the services that other servers lead.
-    /// Without it, this server must lead all of them.
+    /// Lets the services send messages to each other. `relay` carries messages to the services that other
+    /// servers lead. Without a relay, a service gets its messages only if this server leads it.
     pub(crate) fn connect(&self, relay: Option<Relay>) -> Result<(), disruptor_service::Error> {
         let mut channels = Channels::new().relay(relay);
         for host in self.all() {
@@ -155,7 +160,8 @@ impl Services {
         self.0.values()
     }
 
-    /// Lets the cluster decide where the stages of the outputs run. Call this before any pipeline opens.
+    /// Marks this server as part of a cluster. The stages of a service's outputs pipeline then run here only
+    /// when the cluster says so. Call this before any pipeline opens.
     pub(crate) fn set_clustered(&self) {
         for host in self.all() {
             host.replica.set_clustered();

@@ -1,4 +1,5 @@
-//! Reads a service's streams without opening them, so that the service can keep running.
+//! Reads the files of a service's streams directly. It doesn't open them as a `Stream`, so the service can
+//! keep running.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -50,9 +51,11 @@ impl Source for LogDirectory {
         from: Sequence,
         mut meets: impl FnMut(Sequence, Entry<'_>) -> bool,
     ) -> Result<Option<Sequence>, Failure> {
+        // Retention may have removed the entry at `from`. The search then begins at the oldest entry.
         let mut entries = self.journal.replay(from.max(self.journal.first_sequence())).map_err(unreadable)?;
         while let Some(stored) = entries.next_event().map_err(unreadable)? {
             let entry = Event::decode(stored.sequence, stored.bytes).and_then(|event| Entry::decode(&event));
+            // An entry that this build can't decode is skipped.
             if entry.is_some_and(|entry| meets(stored.sequence, entry)) {
                 return Ok(Some(stored.sequence));
             }
@@ -74,7 +77,7 @@ pub(super) fn recorded_outputs(
     let mut has_earlier_output = false;
     while let Some(stored) = events.next_event().ok()? {
         let event = Event::decode(stored.sequence, stored.bytes)?;
-        // An event without a cause is no output.
+        // An output's `causation` names the log entry that has caused it. An event without one is no output.
         let Some(cause) = parse_causation(&event) else { continue };
         if cause.sequence < entries.start {
             has_earlier_output = true;
@@ -85,7 +88,8 @@ pub(super) fn recorded_outputs(
             break;
         }
     }
-    // Retention removes the oldest outputs first, so in either case it hasn't reached the wanted ones.
+    // Retention removes the oldest outputs first. So the wanted outputs are complete if it has removed
+    // nothing, or if an output of an earlier entry is still there.
     if begins_at_zero || has_earlier_output { Some(found) } else { None }
 }
 

@@ -1,5 +1,10 @@
 //! The sessions and their unacknowledged messages. `docs/reference/formats.md` specifies how a snapshot
 //! stores them.
+//!
+//! A *message* here is a private message that a stage sends to one session, and not a channel's message. The
+//! messages of a session are numbered from 0. Every replica has this table. Only the leader also tracks each
+//! session's *presence*: its client is connected or absent, or the session is closing. An absent client has a
+//! *grace period* in which to connect, and then its session expires.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
@@ -94,8 +99,9 @@ impl Record {
         }
     }
 
-    /// Returns the message with this number, unless it is acknowledged.
+    /// Returns the message with this number, or `None` if it is acknowledged or doesn't exist yet.
     pub(super) fn message(&self, number: u64) -> Option<&Message> {
+        // `messages` begins with the first unacknowledged message, whose number is `acknowledged`.
         let index = number.checked_sub(self.acknowledged)?;
         self.messages.get(usize::try_from(index).ok()?)
     }
@@ -107,6 +113,7 @@ impl Record {
             None => (OPEN, 0),
         };
         into.extend(self.client.to_le_bytes());
+        // A session without a caller stores an empty name.
         put_bytes(into, self.caller.as_ref().map_or("", Caller::as_str).as_bytes());
         into.extend(reason.to_le_bytes());
         into.extend(session.0.to_le_bytes());
@@ -170,6 +177,7 @@ pub(crate) struct Sessions {
 impl Sessions {
     /// Returns the number of open sessions.
     pub(crate) fn len(&self) -> usize {
+        // `records` also has the recently closed sessions, which `closed` lists.
         self.records.len() - self.closed.len()
     }
 
@@ -185,6 +193,8 @@ impl Sessions {
         open.map(|(session, record)| (record.client, *session)).collect()
     }
 
+    /// Queues what an entry does to the sessions. The change takes effect in `apply`, once the entry has
+    /// passed the stages.
     pub(crate) fn queue(&mut self, change: Change) {
         self.changes.push_back(change);
     }
@@ -194,21 +204,27 @@ impl Sessions {
     pub(crate) fn apply(&mut self, Stamp { sequence, time }: Stamp) {
         match self.changes.pop_front().expect("the sequencer has queued the entry's change") {
             Change::Open(client, caller) => {
+                // A session's id is the sequence of the entry that opens it.
                 let session = Session(sequence.cast_unsigned());
                 self.insert(session, Record::new(client, caller));
+                // The client's connection attaches only after this entry. If it never does, the session
+                // expires.
                 self.start_grace(session, time);
             }
             Change::Close(session, reason) => self.close(session, reason, time),
             Change::Received(pairs) => {
                 let mut fields = Fields(&pairs);
                 while let Some((session, acknowledged)) = fields.u64().zip(fields.u64()) {
+                    // This is for standbys and replays. The leader has dropped these messages already.
                     self.trim(Session(session), acknowledged);
                 }
             }
         }
+        // Remove the records of the sessions that closed long ago.
         self.forget(time);
     }
 
+    /// Adds a record, of a new session or from a snapshot, and updates the indexes and the total size.
     fn insert(&mut self, session: Session, record: Record) {
         if record.closed.is_some() {
             self.closed.push_back(session);
@@ -220,7 +236,10 @@ impl Sessions {
         self.records.insert(session, record);
     }
 
+    /// Closes a session, and drops its unacknowledged messages. The record stays for a while, so that a
+    /// client that returns can learn why the session closed, and how many messages it has missed.
     fn close(&mut self, session: Session, reason: CloseReason, time: u64) {
+        // This removes the session from the leader's deadlines, so that it isn't closed again.
         self.set_presence(session, Presence::Unknown);
         let record = self.records.get_mut(&session).expect("the sequencer closes only open sessions");
         assert!(record.closed.is_none(), "a session closes once");
@@ -228,6 +247,7 @@ impl Sessions {
         self.dropped += std::mem::take(&mut record.messages).len() as u64;
         self.bytes -= std::mem::take(&mut record.bytes);
         record.waker = None;
+        // The session no longer counts towards its caller's limit on open sessions.
         if let Some(caller) = record.caller.take()
             && let Some(count) = self.by_caller.get_mut(&caller)
         {
@@ -249,6 +269,7 @@ impl Sessions {
             }
             self.closed.pop_front();
             self.records.remove(&session);
+            // The client may have opened a newer session, which must stay in `by_client`.
             let is_latest_of_client = self.by_client.get(&client) == Some(&session);
             if is_latest_of_client {
                 self.by_client.remove(&client);
@@ -256,7 +277,8 @@ impl Sessions {
         }
     }
 
-    /// Drops the messages below this number. Returns true if there were any.
+    /// Counts a session's messages with numbers less than `below` as acknowledged, and drops them. Returns
+    /// true if there were any.
     pub(super) fn trim(&mut self, session: Session, below: u64) -> bool {
         let Some(record) = self.records.get_mut(&session) else { return false };
         let before = record.acknowledged;
@@ -273,7 +295,8 @@ impl Sessions {
         record.acknowledged > before
     }
 
-    /// Adds a message of the entry with this sequence and time.
+    /// Adds a message for a session, from the entry with this sequence and time. If the session is closed or
+    /// unknown, the message is dropped.
     pub(crate) fn push(&mut self, session: Session, Stamp { sequence, time }: Stamp, json: &[u8]) {
         let Some(record) = self.records.get_mut(&session) else {
             self.dropped += 1;
@@ -289,13 +312,16 @@ impl Sessions {
         record.bytes += message.bytes();
         self.bytes += message.bytes();
         record.messages.push_back(message);
+        // `release` wakes the connections of the `touched` sessions. It doesn't mind duplicates, so this
+        // check only avoids the consecutive ones.
         if self.touched.last() != Some(&session) {
             self.touched.push(session);
         }
         self.check_backlog(session);
     }
 
-    /// Changes a session's presence, and its place among the deadlines. On a standby, it does nothing.
+    /// Changes a session's presence, and updates the leader's `deadlines`, the times at which sessions must
+    /// close. On a standby, this does nothing.
     pub(super) fn set_presence(&mut self, session: Session, presence: Presence) {
         let Some(leader) = &mut self.leader else { return };
         let Some(record) = self.records.get_mut(&session) else { return };
@@ -308,6 +334,8 @@ impl Sessions {
         }
     }
 
+    /// Marks the client as absent, so that its session expires unless it connects within the grace period. On
+    /// a standby, this does nothing.
     pub(super) fn start_grace(&mut self, session: Session, now: u64) {
         let grace_nanos = self.leader.as_ref().map_or(0, |leader| leader.grace_nanos);
         self.set_presence(session, Presence::Absent(now.saturating_add(grace_nanos)));
@@ -323,6 +351,7 @@ impl Sessions {
         }
     }
 
+    /// Marks the session as closing if its unacknowledged messages take too much memory.
     fn check_backlog(&mut self, session: Session) {
         if self.records[&session].bytes > MAX_SESSION_BYTES {
             self.condemn(session, CloseReason::Overflow);
@@ -332,7 +361,8 @@ impl Sessions {
     /// Lets connections send the messages of the entries below `next`. Returns the tasks to wake.
     pub(crate) fn release(&mut self, next: Sequence) -> Vec<Waker> {
         self.released = next;
-        // Taking the wakers already in `push` would miss a task that has begun to wait since then.
+        // Return the wakers of the sessions that got messages. They are taken here, and not in `push`,
+        // because a task may begin to wait between the two.
         self.touched.drain(..).filter_map(|session| self.records.get_mut(&session)?.waker.take()).collect()
     }
 

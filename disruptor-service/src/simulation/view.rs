@@ -1,4 +1,6 @@
 //! What an invariant can see.
+//!
+//! An *invariant* is a user's check, which the simulator runs after each entry of the service's log.
 
 use std::fmt;
 use std::time::SystemTime;
@@ -57,6 +59,7 @@ impl<D: Declaration> View<'_, D> {
                 .map(|()| value)
                 .unwrap_or_else(|error| panic!("cannot decode an output: {error}"))
         };
+        // `outputs()` also yields the private messages to sessions. `is_event` leaves those out.
         self.results.outputs().filter(|(it, _)| it.is_event()).map(|(it, _)| decode(it.payload)).collect()
     }
 
@@ -69,6 +72,7 @@ impl<D: Declaration> View<'_, D> {
         let decode = |json| {
             serde_json::from_slice(json).unwrap_or_else(|error| panic!("cannot decode a message: {error}"))
         };
+        // `outputs()` also yields the events for the output stream. They have no session, and are left out.
         self.results.outputs().filter_map(|(it, _)| Some((it.session()?, decode(it.payload)))).collect()
     }
 

@@ -1,5 +1,9 @@
 //! Creates the JetStream streams that hold the logs and the pipeline list, and keeps their settings up to
 //! date.
+//!
+//! In this file, a *stream* is a JetStream stream, and its *replicas* are its copies on the NATS servers. A
+//! pipeline's *log* is the stream through which it is replicated. A pipeline's `id` tells it from earlier
+//! pipelines with the same name. The setting `keep` is the number of bytes that a log should retain.
 
 use std::collections::BTreeMap;
 
@@ -43,8 +47,9 @@ impl Nats {
     /// pipeline was deleted or replaced.
     pub(crate) async fn provision_log(&self, pipeline: &str, id: u64) -> Result<Stream, Error> {
         self.open_log(pipeline, id).await.map_err(|error| match error {
-            // A restarting server also rejects requests briefly. Treat the error as transient, so that
-            // replicas stay open during an outage.
+            // `Refused` normally means that only a change of settings can help. But a restarting NATS server
+            // also refuses requests for a moment. So turn it into a transient error, which lets replicas stay
+            // open during an outage.
             Error::Refused { action, reason, remedy } => Error::nats(action, format!("{reason}; {remedy}")),
             error => error,
         })
@@ -79,8 +84,8 @@ impl Nats {
             return Err(deleted());
         }
         self.add_log(pipeline, id).await?;
-        // Check again after creating the log. If another node deleted the pipeline in the meantime, we must
-        // delete the new log ourselves.
+        // Check again after creating the log. If another node has deleted the pipeline in the meantime, the
+        // list has a tombstone for it. That node may have missed the new log, so delete the log here.
         if self.has_tombstone(pipeline, id).await? {
             self.delete_log(pipeline, id).await?;
             return Err(deleted());
@@ -88,6 +93,8 @@ impl Nats {
         Ok(())
     }
 
+    /// Creates a pipeline's log unless it exists, and blocks until that is done. Unlike `provision_log`, this
+    /// doesn't check whether the pipeline was deleted.
     pub(crate) fn create_log(&self, pipeline: &str, id: u64) -> Result<(), Error> {
         self.block_on(async || {
             let name = log_name(self.settings(), pipeline, id);
@@ -122,8 +129,9 @@ impl Nats {
         warn_once_per_cause(found.into_iter().flatten())
     }
 
-    /// Raises a stream's replica count, or else its size limit to `bytes`, if that is too low. Returns what
-    /// is still wrong with the stream, or `None` if nothing is known to be wrong.
+    /// Makes at most one repair to a stream: raises its replica count if that is too low, or otherwise raises
+    /// its size limit if that is below `bytes`. If neither is needed, checks that its replicas are online.
+    /// Returns what is still wrong with the stream, or `None` if nothing is known to be wrong.
     async fn check_stream(&self, name: &str, bytes: i64) -> Option<String> {
         let Ok(Some(mut info)) = self.stream_info::<Value>("check a stream", name).await else {
             // A missing or unresponsive stream is reported by the code that uses it.
@@ -145,6 +153,7 @@ impl Nats {
         describe_offline_replicas(&info, wanted)
     }
 
+    /// Creates the stream for a pipeline's log, unless it exists.
     async fn add_log(&self, pipeline: &str, id: u64) -> Result<(), Error> {
         const ACTION: &str = "create the log";
         let settings = self.settings();
@@ -159,11 +168,13 @@ impl Nats {
             deny_delete: true,
             ..Config::default()
         };
+        // The `?` is for a request that got no response. `explain` converts JetStream's own error response.
         self.add_stream(ACTION, &config).await?.map_err(|error| explain(ACTION, &error))
     }
 
-    /// Creates the pipeline list as a key-value bucket. The NATS client's function for this isn't used,
-    /// because it hides the cause of a failure.
+    /// Creates the pipeline list as a key-value bucket. A bucket is a stream with one subject for each key,
+    /// and with the settings below. The NATS client has a function that creates one, but it hides the cause
+    /// of a failure.
     pub(crate) async fn add_list(&self) -> Result<(), Error> {
         const ACTION: &str = "create the list of pipelines";
         let mut config = Config {
@@ -181,8 +192,8 @@ impl Nats {
         };
         let mut response = self.add_stream(ACTION, &config).await?;
         if response.as_ref().is_err_and(|error| error.error_code() == ErrorCode::STREAM_MAX_BYTES_REQUIRED) {
-            // This account requires a size limit for each stream. A limit of at most `keep` is safe, because
-            // the logs need that size anyway.
+            // This NATS account requires a size limit for each stream, so try again with one. The account
+            // must allow streams of `keep` bytes for the logs anyway, so a limit of at most `keep` is safe.
             config.max_bytes = LIST_BYTES.min(self.keep_bytes());
             response = self.add_stream(ACTION, &config).await?;
         }
@@ -197,7 +208,7 @@ impl Nats {
     ) -> Result<Result<(), async_nats::jetstream::Error>, Error> {
         let subject = format!("STREAM.CREATE.{}", config.name);
         Ok(match self.call_api::<IgnoredAny>(action, subject, config).await? {
-            // Another node, with different settings, created it first.
+            // Another node has created the stream first, with different settings. That stream will do.
             Err(error) if error.error_code() == ErrorCode::STREAM_NAME_EXIST => Ok(()),
             response => response.map(drop),
         })
@@ -243,7 +254,7 @@ fn warn_once_per_cause(problems: impl Iterator<Item = Problem>) -> Vec<String> {
 
 /// Returns a warning if a stream's `info` shows that fewer than `wanted` of its replicas are online.
 fn describe_offline_replicas(info: &Value, wanted: usize) -> Option<String> {
-    // This list excludes the replica that responded.
+    // NATS doesn't list the replica that has responded. That one is online, and is the 1 in the sum below.
     let others = info["cluster"]["replicas"].as_array().into_iter().flatten();
     let online = 1 + others.filter(|other| is_online(other)).count();
     if online >= wanted {
@@ -263,10 +274,11 @@ fn is_online(replica: &Value) -> bool {
     // `active` is the time since the replica was last heard from.
     let silent_nanos = replica["active"].as_u64().unwrap_or(0);
     if silent_nanos == 0 {
-        // NATS also reports 0 for a server that has never responded.
+        // NATS also reports 0 for a server that has never responded. `current`, which says that the replica
+        // is up to date, tells the two cases apart.
         return replica["current"] == true;
     }
-    // NATS is slow to mark a killed server as offline.
+    // NATS is slow to mark a killed server as offline, so a long silence counts as offline too.
     silent_nanos < SILENCE_NANOS
 }
 

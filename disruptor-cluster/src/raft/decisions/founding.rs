@@ -1,5 +1,9 @@
 //! Which replicas begin a group's log. The replica with the best past founds it, once every node that could
 //! have a better one has responded.
+//!
+//! A *group* is the Raft group of one stream. To *found* it is to begin its log, and the *founders* are its
+//! first voters. A replica's *past* says where the contents of its stream come from. From worst to best, that
+//! is nowhere, an unreplicated stream, replication through NATS, or an earlier Raft log.
 
 use std::time::Duration;
 
@@ -17,8 +21,9 @@ pub(crate) struct Census {
     pub(crate) all: usize,
     pub(crate) needed: usize,
     pub(crate) connected: usize,
-    /// How many the settings name.
+    /// How many nodes the settings name as peers.
     pub(crate) named: usize,
+    /// Whether some node is known to have events of this stream.
     pub(crate) expects_events: bool,
     pub(crate) waited: Duration,
 }
@@ -41,7 +46,8 @@ pub(crate) enum Step {
 pub(crate) fn decide(key: &Key, own: &Standing, others: &[Standing], census: Census) -> Step {
     let present = others.len() + 1;
     let best = best_replica(key, own, others);
-    // The pipeline is known to have had events, but none of these replicas is known to have them.
+    // The pipeline is known to have had events, but none of these replicas is known to have them. So wait for
+    // the remaining nodes. If all have responded, `Lacks(0)` makes the caller report the events as lost.
     if census.expects_events && best.past == Past::Nothing {
         return Step::Lacks(census.all.saturating_sub(present));
     }
@@ -63,19 +69,23 @@ pub(crate) fn decide(key: &Key, own: &Standing, others: &[Standing], census: Cen
     if present >= census.connected || census.waited >= PATIENCE { Step::Together } else { Step::Wait }
 }
 
-/// Returns the replica with the best past, and among those the one with the most events. Ties are broken in
-/// the same way on all nodes.
+/// Returns the replica with the best past, and among those the one with the most events. `key.rank` breaks
+/// ties: it is a pseudo-random number for each node, and all nodes compute the same numbers.
 fn best_replica<'a>(key: &Key, own: &'a Standing, others: &'a [Standing]) -> &'a Standing {
     let all = others.iter().chain([own]);
     all.max_by_key(|it| (it.past, it.committed, key.rank(it.member.disk))).unwrap_or(own)
 }
 
-/// Whether a replica from NATS may have acknowledged events that `best` lacks. It can't if a majority of the
-/// `nodes` have their ranks, because one of those has each acknowledged event.
+/// Whether a replica that comes from NATS may have acknowledged events that `best` lacks.
+///
+/// Such replicas are ordered by their ranks. A rank is reliable (`is_from_term`) if the replica had caught up
+/// with a leader's term, and can still show that. If a majority of the `nodes` have reliable ranks, `best`
+/// lacks nothing: each acknowledged event is on one of them, and `best` has the highest rank.
 fn may_lack_events_from_nats(best: &Standing, own: &Standing, others: &[Standing], nodes: usize) -> bool {
     let all = || others.iter().chain([own]);
     let has_rank = |it: &&Standing| matches!(it.past, Past::Nats(rank) if rank.is_from_term());
     let has_ranked_majority = all().filter(has_rank).count() >= majority(nodes);
+    // Otherwise a replica without a reliable rank may have more, as when it has lost its `replica.json`.
     !has_ranked_majority && all().any(|it| it.may_exceed_on_nats(best))
 }
 
@@ -85,12 +95,13 @@ fn needed_responses(best: &Standing, census: Census) -> usize {
     match best.past {
         // The stream wasn't replicated, so no other node has its events.
         Past::Local => 1,
-        // After replication, any node may have the only copy of an acknowledged event, so all must respond.
-        // After NATS, that includes every node that the settings name.
+        // If the stream was replicated, any node may have the only copy of an acknowledged event, so all must
+        // respond. If it was replicated through NATS, that includes every node that the settings name.
         Past::Nats(_) => census.all.max(census.named),
         Past::Raft(_) => census.all,
         // The replica has events, but has lost the checkpoint that said where they come from.
         Past::Nothing if best.has_past() => census.all,
+        // All replicas that have responded are empty, so the usual number of founders is enough.
         Past::Nothing => census.needed,
     }
 }

@@ -1,4 +1,9 @@
 //! What the groups of a node share.
+//!
+//! A *node* is one server of the cluster. A *group* is the Raft group of one stream, and a `Key` names it.
+//! The *list of pipelines*, or *registry*, says which pipelines exist. It is replicated by a group of its
+//! own, `Key::REGISTRY`, whose events are edits of the list. A node is identified by its *disk*, which is the
+//! id of its data directory.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -27,10 +32,10 @@ pub(crate) struct Node {
     pub(crate) turns: Arc<Turns>,
     pub(crate) config: Arc<Config>,
     pub(crate) returns: Returns,
-    /// The number of leaves that have begun, and weren't refused.
+    /// The number of this node's attempts to leave the cluster that have begun, and weren't refused.
     pub(crate) leaves: Mutex<usize>,
     pub(crate) replicas: Arc<Replicas>,
-    /// Also those of replicas that aren't open.
+    /// Where each replica is stored, including the replicas that aren't open.
     pub(crate) sites: Mutex<BTreeMap<Key, Weak<Site>>>,
     pub(crate) registry: Arc<Registry>,
     pub(crate) relay: Mutex<Option<Relay>>,
@@ -53,7 +58,7 @@ impl Replicas {
         lock(&self.0).insert(replica.key.clone(), replica);
     }
 
-    /// Removes a replica, unless a later run has taken its place.
+    /// Removes a replica. If it was opened again meanwhile, the newer value under the same key stays.
     pub(crate) fn remove(&self, replica: &Arc<Replica>) {
         let mut all = lock(&self.0);
         if all.get(&replica.key).is_some_and(|it| Arc::ptr_eq(it, replica)) {
@@ -61,8 +66,9 @@ impl Replicas {
         }
     }
 
-    /// Whether the node with this disk is a member of the list of pipelines. Also returns true while that is
-    /// unknown, because the list's replica is closed or has no members yet.
+    /// Whether the node with this disk may belong to the cluster, which means to the group of the list of
+    /// pipelines. Also returns true while that is unknown, because this node's replica of the list is closed
+    /// or has no members yet.
     fn may_be_member(&self, disk: DiskId) -> bool {
         let Some(list) = self.get(&Key::REGISTRY) else { return true };
         let members = list.members().all;
@@ -80,6 +86,8 @@ impl Node {
     ) -> io::Result<Self> {
         let replicas = Arc::<Replicas>::default();
         let open = Arc::clone(&replicas);
+        // The endpoint holds the connections to other nodes. It asks this function whether to keep a node's
+        // address, and to keep dialling it.
         let may_be_member = Box::new(move |disk| open.may_be_member(disk));
         let endpoint = Endpoint::open(settings, Arc::clone(&world), runtime, may_be_member)?;
         let open_logs = Arc::new(OpenLogs::within_limits_of_os());
@@ -112,6 +120,7 @@ impl Node {
 
     /// Returns the id of the cluster, once this node has joined one.
     pub(crate) fn cluster_id(&self) -> Option<u64> {
+        // `history` is the id of the group's log, and that id includes the cluster's.
         Some(self.replica(&Key::REGISTRY).ok()?.history()?.cluster)
     }
 
@@ -121,6 +130,7 @@ impl Node {
     pub(crate) async fn undeleted_groups(&self) -> Vec<Key> {
         self.apply_committed_edits().await;
         let mut groups: Vec<_> = lock(&self.sites).keys().cloned().collect();
+        // `folded` is this node's copy of the list. It has a tombstone for each deleted pipeline.
         let folded = lock(&self.registry.folded);
         groups.retain(|key| !folded.list.tombstones.contains(&(key.name.clone(), key.id)));
         groups
@@ -129,9 +139,11 @@ impl Node {
     /// Applies the committed edits to `registry.folded`, which is this node's copy of the list of pipelines.
     async fn apply_committed_edits(&self) {
         let registry = Arc::clone(&self.registry);
-        // `fold` applies all committed edits anyway. This number only affects what it returns.
+        // `fold` always applies all committed edits. Its argument only sets how many there must be for it to
+        // return true.
         let required_edits = 0;
-        // Ignore the result: if the list is closed or unreadable, the copy merely stays behind.
+        // `fold` may read the disk, so `unblock` runs it off the async thread. Ignore the result: if the list
+        // is closed or unreadable, the copy merely stays behind.
         drop(self.endpoint.world.unblock(move || registry.fold(required_edits)).await);
     }
 }

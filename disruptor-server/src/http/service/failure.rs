@@ -11,8 +11,8 @@ use crate::http::problem::ApiError;
 use crate::http::target::Route;
 use crate::services::{RequestError, ServiceHost};
 
-/// Converts an error to a response. Clients retry a 503 even without an idempotency key, so a call that may
-/// have been applied never gets that status.
+/// Converts an error to a response. `ApiError::later` is a 503, which clients retry even without an
+/// idempotency key. So a call that may have been applied never gets that status.
 pub(super) fn failure(service: &ServiceHost, route: Route<'_>, error: RequestError) -> ApiError {
     match error {
         RequestError::Service(error) => call_failure(service, route, error),
@@ -28,8 +28,11 @@ pub(super) fn failure(service: &ServiceHost, route: Route<'_>, error: RequestErr
 /// Converts an error that the service itself has returned.
 fn call_failure(service: &ServiceHost, route: Route<'_>, error: CallError) -> ApiError {
     match error {
+        // The call may be in the log already, so it must not get a 503: clients would send it again even
+        // without an idempotency key.
         CallError::Timeout if route == Route::Call => unknown_outcome("no reply arrived before the timeout"),
         CallError::Interrupted { reason } if route == Route::Call => unknown_outcome(&reason),
+        // These two arms are for queries, which change nothing, and are safe to repeat.
         CallError::Timeout => {
             ApiError::new(StatusCode::GATEWAY_TIMEOUT, "no reply arrived before the timeout")
         }
@@ -42,6 +45,7 @@ fn call_failure(service: &ServiceHost, route: Route<'_>, error: CallError) -> Ap
         }
         CallError::Busy => ApiError::later("the service has too many calls in flight").code(Code::RingFull),
         error @ CallError::ChannelFull { .. } => ApiError::later(error.to_string()),
+        // Respond as to a publish on a standby: a 503 with the code `NotLeader`.
         CallError::NotLeader => PublishError::Standby.into(),
         CallError::Failed(failure) => failed(service, &failure),
         CallError::IdReused { sequence } => reused_key(sequence),
@@ -67,11 +71,13 @@ fn call_failure(service: &ServiceHost, route: Route<'_>, error: CallError) -> Ap
     }
 }
 
+/// Returns the 404 for a query that the service doesn't have, with the names of those that it has.
 fn no_query(service: &ServiceHost, route: Route<'_>) -> ApiError {
     let name = &service.name;
     let known = service.backend.query_names();
     let (code, lack) = match route {
         Route::Query(Some(query)) => (Code::NotFound, format!("no query `{}`", query.escape_debug())),
+        // In the remaining arms, the request has asked for the query without a name.
         _ if known.is_empty() => (Code::NotService, "no queries".to_owned()),
         _ => (Code::NotService, "only named queries".to_owned()),
     };
@@ -100,7 +106,10 @@ fn unknown_outcome(reason: &str) -> ApiError {
         .help("repeat the call with the same Idempotency-Key to get its reply")
 }
 
+/// Returns the 503 for a request that the service can't answer before it has applied more of its log.
 fn recovering(service: &ServiceHost) -> ApiError {
+    // `outage` says why the service answers no requests at all, such as a replay after a restart. Without
+    // such a reason, the service runs, but is behind.
     match service.outage() {
         Some(reason) => ApiError::later(reason).code(Code::ServiceRecovering),
         None => ApiError::later(format!(
@@ -110,6 +119,7 @@ fn recovering(service: &ServiceHost) -> ApiError {
     }
 }
 
+/// Returns the 503 for a service that has failed, with the commands that resolve the failure.
 fn failed(service: &ServiceHost, failure: &Failure) -> ApiError {
     let described = service.describe_failure(failure);
     let failed = ApiError::new(StatusCode::SERVICE_UNAVAILABLE, described.reason).help(described.help);

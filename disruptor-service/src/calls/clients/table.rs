@@ -1,8 +1,13 @@
 //! The replies that clients haven't acknowledged. `docs/reference/formats.md` specifies how a snapshot stores
 //! them.
 //!
-//! Replicas may forget different clients. That is safe, because each knows up to where it has forgotten, and
-//! then reports an unknown outcome instead of applying a call again.
+//! A client numbers its calls, and sends the unanswered ones again when it reconnects. This table has their
+//! replies, so that no call is applied twice. A client *acknowledges* a number when it needs no more replies
+//! below that number. A call's *sequence* is its place in the service's log.
+//!
+//! The table *forgets* a client that has long been silent, or to make room. Replicas may forget different
+//! clients. That is safe, because each replica knows the last sequence that it may have forgotten, and
+//! reports an unknown outcome instead of applying a call again.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -49,7 +54,7 @@ struct Client<R> {
     /// The number of the first call since the client became known, and the number after its last call.
     first: u64,
     next: u64,
-    /// That of the last call.
+    /// The sequence and time of the last call.
     last: Stamp,
     calls: VecDeque<Stored<R>>,
     /// The sum of the calls' sizes.
@@ -90,7 +95,8 @@ impl<R> Client<R> {
         let count = self.calls.partition_point(|call| call.number < below);
         let freed_bytes: usize = self.calls.drain(..count).map(|call| call.bytes).sum();
         self.bytes -= freed_bytes;
-        // Free the capacity that a past burst has left, once it is far more than the client now needs.
+        // Free the capacity that a past burst has left, once it is far more than the client needs. The need
+        // is measured by `calls_before`, because even a busy client may have no calls left after the drain.
         let max_kept_capacity = 64 + 8 * calls_before;
         if self.calls.capacity() > max_kept_capacity {
             self.calls.shrink_to_fit();
@@ -107,6 +113,7 @@ impl<R> Client<R> {
             if self.bytes <= kept_bytes {
                 break;
             }
+            // Only the reply's bytes are freed. The call's own record stays, and still counts.
             self.bytes -= call.bytes - size_of::<Stored<R>>();
             call.bytes = size_of::<Stored<R>>();
             call.reply = Err(NoReply::Unavailable);
@@ -156,11 +163,12 @@ impl<R> Stored<R> {
     where
         R: disruptor_journal::Encode,
     {
+        // This makes `encode_reply` fail unless the bytes decode to the same reply.
         let must_read_back = true;
         let (kind, bytes) = match &self.reply {
             Ok(reply) => match encode_reply(buffer, reply, must_read_back) {
                 Ok(bytes) => (REPLIED, bytes),
-                // The reply can't be encoded, or wouldn't read back the same.
+                // Store the call without its reply. The call stays known, so it isn't applied again.
                 Err(_) => (UNAVAILABLE, &[][..]),
             },
             Err(NoReply::Skipped) => (SKIPPED, &[][..]),
@@ -181,7 +189,8 @@ impl<R> Stored<R> {
         let reply = match kind {
             REPLIED => match catch(|| decode_reply(encoded).ok()) {
                 Ok(Some(reply)) => Ok(reply),
-                // The decoder has failed or panicked.
+                // The decoder has failed or panicked, as when this build has another reply type. Only the
+                // reply is lost: the call stays known, and the snapshot still loads.
                 Ok(None) | Err(_) => Err(NoReply::Unavailable),
             },
             SKIPPED => Err(NoReply::Skipped),
@@ -229,14 +238,16 @@ pub(crate) struct Resumed<R> {
 }
 
 impl<R: Clone> Resumed<R> {
-    /// Whether the log has certainly lost a call for which the client already has a reply.
+    /// Whether the log has certainly lost a call for which the client already has a reply, as after a restore
+    /// from a backup.
     pub(crate) fn lacks(&self, call: LastReply) -> bool {
         let is_beyond_log = call.sequence >= self.end;
         if is_beyond_log {
             return true;
         }
         let is_unknown = call.number >= self.next;
-        // An unknown call proves nothing if it is so old that the table may have forgotten it.
+        // A call that the table doesn't know is lost, unless it is so old that the table may have forgotten
+        // it.
         let may_be_forgotten = call.sequence <= self.forgotten;
         is_unknown && !may_be_forgotten
     }
@@ -247,9 +258,11 @@ impl<R: Clone> Resumed<R> {
         Some(self.calls[index].sequence)
     }
 
-    /// Returns the outcome of a call that isn't new.
+    /// Returns the outcome of a call that the client has sent again, which means that `number < self.next`.
     pub(crate) fn outcome(&self, number: u64) -> Outcome<R> {
         let Ok(index) = self.calls.binary_search_by_key(&number, |call| call.number) else {
+            // The call isn't stored. Below `forgotten_below`, it may have been applied and then forgotten, so
+            // its outcome is unknown. Any other call never entered the log, or its reply was acknowledged.
             let reason = "this call was refused or acknowledged before, so it has no effect now".to_owned();
             return Err(if number < self.forgotten_below {
                 forgotten()
@@ -296,7 +309,10 @@ impl<R> Clients<R> {
     }
 
     /// Stores the reply to the call at `stamp`. `reply` is `None` if the call was skipped, and `reply_bytes`
-    /// is its encoded size. `call` is `None` if the call is from the same client as the previous entry.
+    /// is the reply's encoded size.
+    ///
+    /// Of the calls that a client sends together, only the first names the client in the log. For the others,
+    /// `call` is `None`, and they belong to the client of the previous entry.
     #[inline(always)]
     pub(crate) fn push(
         &mut self,
@@ -309,14 +325,18 @@ impl<R> Clients<R> {
             self.make_current(call, stamp);
         }
         match &mut self.current {
+            // This always matches after `make_current`. Without `call`, it matches if the previous entry was
+            // a call of the current client.
             Some((_, client)) if client.has_called_just_before(stamp.sequence) => {
                 self.stored_bytes += client.push_next(stamp, reply.ok_or(NoReply::Skipped), reply_bytes);
                 if client.bytes > MAX_CLIENT_BYTES {
+                    // Drop the oldest replies down to 3/4 of the limit, which leaves room for the next calls.
                     self.stored_bytes -= client.shed(MAX_CLIENT_BYTES / 4 * 3);
                 }
             }
-            // The previous entry's client is unknown, because the service has started in the middle of its
-            // calls, from a snapshot that lacked it. So that client counts as forgotten.
+            // The call's client is unknown: the service has started in the middle of that client's calls,
+            // from a snapshot that lacked the client. The reply can't be stored, so the call counts as
+            // forgotten.
             _ => self.forgotten = stamp.sequence,
         }
     }
@@ -329,9 +349,11 @@ impl<R> Clients<R> {
         // If another client is the current one, it joins the others.
         self.others.extend(self.current.take());
 
+        // A placeholder for a new client's last call. `push` then stores the real stamp.
         let no_call = Stamp::new(-1, 0);
         let mut client = known.unwrap_or(Client::new(call.number, call.number, no_call));
         self.stored_bytes -= client.acknowledge(call.acknowledged);
+        // The numbers can have gaps, because a refused call never enters the log.
         client.next = call.number;
         // Pretend that the previous entry was this client's too, because `push` stores a reply only then.
         client.last.sequence = stamp.sequence - 1;
@@ -378,6 +400,7 @@ impl<R> Clients<R> {
             self.stored_bytes -= self.others.remove(&id).map_or(0, |client| client.bytes);
             self.forgotten = self.forgotten.max(last_call.sequence);
         }
+        // Look for expired clients again after a tenth of the timeout, and not at every call.
         self.next_expiry = now.saturating_add(CLIENT_TIMEOUT_NANOS / 10);
     }
 
@@ -398,8 +421,8 @@ impl<R> Clients<R> {
     /// Returns what a new connection needs to answer the calls that the client `id` sends again. Fails if the
     /// table doesn't know the client, but may have forgotten some of its unanswered calls.
     ///
-    /// All of the client's unanswered calls come after the sequence `since`. It is `None` if there are no
-    /// such calls. The table includes the entries below `end`.
+    /// `since` is a sequence after which all of the client's unanswered calls come, or `None` if it has no
+    /// such calls. The table includes the entries below the sequence `end`.
     pub(crate) fn resume(
         &self,
         id: u128,
@@ -417,7 +440,8 @@ impl<R> Clients<R> {
         let Some(client) = self.client(id) else {
             return if may_be_forgotten { Err(forgotten()) } else { Ok(without_calls) };
         };
-        // Even a known client may have been forgotten earlier. The table then lacks its calls before `first`.
+        // Even a known client may have been forgotten once, and have become known again by a later call. The
+        // table then lacks its calls before the number `first`.
         let forgotten_below = if may_be_forgotten { client.first } else { 0 };
         Ok(Resumed { next: client.next, forgotten_below, calls: client.calls.clone(), ..without_calls })
     }
@@ -427,8 +451,9 @@ impl<R> Clients<R> {
         if since < end {
             return self.forgotten > since;
         }
-        // `since` belongs to a history that a restore has replaced, so it can't be compared with this log's
-        // sequences. Any forgotten call counts then. `forgotten` is -1 until there is one.
+        // `since` is beyond the end of the log, so the client got it before a restore replaced the log. It
+        // can't be compared with this log's sequences, so any forgotten call counts. `forgotten` is -1 until
+        // there is one.
         self.forgotten > -1
     }
 

@@ -1,4 +1,9 @@
 //! Admits the calls and the connections of clients.
+//!
+//! The *gate* is where calls enter the service's log, and is unrelated to a ring's gates. To *publish* a call
+//! is to append it to the log. That returns a *receipt*, which has the entry's sequence, and later tells
+//! whether a disk failure has lost the entry. The *collector* is the last stage, which passes each reply to
+//! the caller that is registered here. A *mailbox* receives the replies for one connection.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
@@ -39,8 +44,11 @@ pub(crate) struct Opening<'a> {
 }
 
 impl<R> Inner<R> {
-    /// Checks that a batch of `calls` calls may be published now. `Busy` means that it must wait, either for
-    /// the stages or for a scheduled call that was due when it `arrived`.
+    /// Checks that a batch of `calls` calls may be published now. The stages have processed the entries below
+    /// `processed`.
+    ///
+    /// `Busy` means that the batch must wait, either for the stages, or for a scheduled call that was already
+    /// due at the time `arrived`.
     #[inline]
     fn check(
         &mut self,
@@ -51,9 +59,11 @@ impl<R> Inner<R> {
         if !self.accepts_calls || self.log.is_none() {
             return Err(CallError::Closed);
         }
+        // This is set while a channel to another service is full.
         if let Some(refusal) = &self.refusal {
             return Err(refusal.clone());
         }
+        // `max_earlier` is how many earlier calls may still be in flight, so that this batch fits the limit.
         let Some(max_earlier) = self.max_in_flight.checked_sub(calls) else {
             let reason =
                 format!("the batch has {calls} calls: split it into batches of {}", self.max_in_flight);
@@ -75,7 +85,8 @@ impl<R> Inner<R> {
     fn has_more_in_flight_than(&self, limit: usize, processed: Sequence) -> bool {
         let Some(last) = &self.last else { return false };
         let in_flight = last.sequence() + 1 - processed;
-        // The stages will never get a call that a disk failure has lost.
+        // If a disk failure has lost the last call, the stages will never get to it. Waiting for them
+        // wouldn't help then, so the limit doesn't apply.
         in_flight > limit as Sequence && !last.is_lost()
     }
 
@@ -88,8 +99,9 @@ impl<R> Inner<R> {
         processed: Sequence,
     ) -> Result<(), CallError> {
         let checked = self.check(1, arrived, processed);
-        // `ChannelFull` promises that the call wasn't applied. So a retry, whose first call is in the log,
-        // must not get that error.
+        // `ChannelFull` promises that the call wasn't applied. If the log already has this id, the call is a
+        // retry, and that promise would be false. So let it pass: it publishes nothing, and only gets the
+        // reply.
         if matches!(checked, Err(CallError::ChannelFull { .. }))
             && let Some(log) = &mut self.log
             && sequence_of(log, id).is_some()
@@ -110,10 +122,15 @@ impl<R> Inner<R> {
     ) -> Result<Sequence, CallError> {
         let log = self.log.as_mut().ok_or(CallError::Closed)?;
         let published = log.try_publish_in_place(previous, calls, &mut self.last);
+        // `note_room` returns the result, and records if the log was full, so that refused callers retry
+        // soon.
         self.note_room(published)
     }
 
     /// Publishes a call with an id, unless the log already has it. The receipt says whether it is new.
+    ///
+    /// `body_hash` is the hash of the call's HTTP body. It is stored with the call, so that a retry with the
+    /// same body is recognised later.
     #[inline]
     fn publish_with_id(
         &mut self,
@@ -138,7 +155,8 @@ impl<R> Inner<R> {
         self.fence = Some(receipt.clone());
     }
 
-    /// Makes `mailbox` the client's only connection, and returns the receipt of the log's last entry.
+    /// Makes `mailbox` the client's only connection, and closes any earlier one. Returns the receipt of the
+    /// log's last entry. Once that entry is processed, so are all calls of the client's earlier connections.
     fn replace_connection(&mut self, client: u128, mailbox: &Arc<Mailbox<R>>) -> Result<Receipt, CallError> {
         if !self.accepts_calls {
             return Err(CallError::Closed);
@@ -153,8 +171,9 @@ impl<R> Inner<R> {
 }
 
 impl<R> Gate<R> {
-    /// Publishes a call without blocking, and registers its caller. Like the methods that follow, it returns
-    /// [`CallError::Closed`] if the gate isn't accepting calls.
+    /// Publishes a call without blocking, and registers its caller. Returns a handle on which to wait for the
+    /// reply. Fails with `CallError::Closed` if the gate isn't accepting calls, as the other `admit` methods
+    /// do.
     #[inline]
     pub(crate) fn admit(
         &self,
@@ -166,6 +185,7 @@ impl<R> Gate<R> {
         let inner = &mut *lock(&self.inner);
         inner.check(1, arrived, self.processed())?;
         inner.publish(None, std::iter::once(input).map(|input| message(input, caller)))?;
+        // `publish` has left the call's receipt in `inner.last`.
         Ok(inner.callers.push_single(inner.last.as_ref().expect("it was published"), deadline))
     }
 
@@ -189,6 +209,8 @@ impl<R> Gate<R> {
             let pending = inner.callers.push_single(receipt, Deadline::At(deadline));
             return Ok((pending, Admission::New));
         }
+        // This is a retry, so the receipt is that of the first call. The collector answers the retry once it
+        // has processed the entries below `end`, which include that call.
         let (request, pending) = promise(deadline);
         inner.callers.retries.push(Waiting { end: receipt.sequence() + 1, receipt, request });
         Ok((pending, Admission::Retry))
@@ -208,7 +230,7 @@ impl<R> Gate<R> {
         Ok(Some(sequence))
     }
 
-    /// Publishes at least one call, and registers one caller for all replies.
+    /// Publishes a batch of calls, which must not be empty, and registers one caller for all their replies.
     pub(crate) fn admit_batch<'a>(
         &self,
         inputs: impl ExactSizeIterator<Item = &'a [u8]> + Clone,
@@ -237,25 +259,29 @@ impl<R> Gate<R> {
         previous: &mut Receipt,
     ) -> Result<(), CallError> {
         let inner = &mut *lock(&self.inner);
-        // Check under the lock. Otherwise these calls could be logged after a new connection has replaced
-        // this one, and the new connection would miss them.
+        // A closed mailbox means that this connection has ended, as when a newer one has replaced it. Check
+        // that under the lock. Otherwise these calls could be logged after the new connection has looked for
+        // the client's earlier calls, and it would miss them.
         if mailbox.is_closed() {
             return Err(CallError::Recovering);
         }
         inner.check(inputs.len(), Some(arrived), self.processed())?;
-        // Only the first call says who has sent it. The others are marked as coming from the same client.
+        // Only the first call says who has sent it: its `causation` has the client's id and the call's
+        // number. In the others, a special `version` means "the same client as in the previous entry".
         let calls = inputs.enumerate().map(|(index, input)| match index {
             0 => message(input, caller).causation(causation),
             _ => Message::new(input).version(SAME_CLIENT),
         });
         let first = inner.publish(Some(previous), calls)?;
+        // `publish` has left the receipt of the last of these calls in `inner.last`.
         previous.clone_from(inner.last.as_ref().expect("it was published"));
         inner.callers.push(first, previous, Target::Connection { mailbox: Arc::clone(mailbox), number });
         Ok(())
     }
 
-    /// Takes a step of connecting a client. The first, without `opening`, makes `mailbox` the client's only
-    /// connection, and closes any earlier one. A second, with `opening`, logs the entry that opens a session.
+    /// Connects a client, in up to two calls. The first call has no `opening`: it makes `mailbox` the
+    /// client's only connection, and closes any earlier one. If the client needs a new session, a second call
+    /// passes `opening`, and logs that entry to open the session.
     ///
     /// Returns the receipt of the log's last entry. The collector answers `request` once it has seen that
     /// entry.
@@ -281,7 +307,8 @@ impl<R> Gate<R> {
         mailbox: &Mailbox<R>,
         Opening { entry, arrived }: Opening<'_>,
     ) -> Result<Receipt, CallError> {
-        // If a newer connection of this client has replaced this one, it may have opened the session already.
+        // The mailbox is closed if a newer connection of this client has replaced this one. That newer
+        // connection may have opened the session already.
         if mailbox.is_closed() {
             return Err(CallError::Recovering);
         }
@@ -300,8 +327,8 @@ impl<R> Gate<R> {
 
 /// Returns the sequence of the call with this id, if the log knows the id.
 fn sequence_of(log: &mut Publisher, id: &str) -> Option<Sequence> {
-    // Check the id with an empty list of events. No logged call equals that, so the log reports every id that
-    // it knows as reused, together with the sequence.
+    // The log has no lookup by id, so ask whether an empty list of events would be a valid retry. No logged
+    // call equals that list. So if the log knows the id, it reports it as reused, with the call's sequence.
     match log.check_key(IdempotencyKey::new(id), []) {
         Err(PublishError::KeyReused { sequence }) => Some(sequence),
         _ => None,
@@ -332,21 +359,24 @@ fn publish_with_hash<'a>(
     previous_time: &mut SystemTime,
     call: impl Iterator<Item = Message<'a>> + Clone,
 ) -> Result<Receipt, PublishError> {
-    // Give each call another time than the one before. The log reads consecutive events with the same time
-    // and the ids `a` and `a/1` as one batch.
+    // Give each call a different time from the previous one. The log takes consecutive events with equal
+    // times and ids such as `a` and `a/1` for one batch, but here they would be two separate calls.
     let time = now_other_than(*previous_time);
     let hashed_call = call.clone().map(|event| {
-        // Use a plain id, because an idempotency key would overwrite `version`.
+        // Set the id on the event itself. Publishing with an `IdempotencyKey` would overwrite `version`,
+        // which must hold the hash.
         let event = event.id(id).time(time);
-        // The hash goes into `version`, which the log ignores when it compares a retry. With the hash in the
-        // payload or in a text field, a leader of an earlier release would refuse an exact retry.
+        // The log ignores `version` when it compares a retry with the first call. It does compare the payload
+        // and the text fields. A leader of an earlier release adds no hash to a retry, so with the hash in
+        // one of those, it would refuse even an exact retry.
         event.version(hash)
     });
     let receipt = log.try_publish_batch(hashed_call)?;
     if receipt.is_new() {
         *previous_time = time;
     } else {
-        // The log has skipped the call because of its id alone, so compare the input as well.
+        // The log knows the id, and has skipped the call without comparing the input. `check_key` compares
+        // it, and fails if it differs from the first call's.
         log.check_key(IdempotencyKey::new(id), call)?;
     }
     Ok(receipt)

@@ -1,4 +1,10 @@
 //! The sender's leader has a thread for each channel, which brings one batch at a time to the receiver.
+//!
+//! That thread is the channel's *courier*, and the *target* is the receiving service's name. The receiver's
+//! *position* identifies the messages that it has applied, by their count, last time and hash. The position
+//! *fits* the sender's outbox if it is the outbox's start, or the end of one of its messages. If it doesn't
+//! fit, one side has lost messages, as after a restore. The channel then *halts* until an operator resumes
+//! it.
 
 use std::io;
 use std::sync::Arc;
@@ -30,6 +36,7 @@ const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::
 /// answer.
 pub(crate) fn start<D: Declaration>(shared: &Arc<Shared<D>>, ports: &Arc<Ports>) -> io::Result<()> {
     let outboxes = lock(&ports.channels.outboxes);
+    // A channel is in use if this build declares its target, or if messages of an earlier build still wait.
     for (target, _) in outboxes.iter().filter(|(name, outbox)| is_in_use(name, outbox, D::TARGETS)) {
         let thread = thread::Builder::new().name(format!("{}/to-{target}", D::NAME));
         let shared = Arc::clone(shared);
@@ -43,23 +50,28 @@ pub(crate) fn start<D: Declaration>(shared: &Arc<Shared<D>>, ports: &Arc<Ports>)
 /// Lets a halted channel continue with the messages that the receiver hasn't applied.
 pub(crate) fn resume<D: Declaration>(shared: &Shared<D>, target: &str) -> Result<(), Error> {
     let rejected = |reason| Error::Rejected { reason };
+    // `Writer::new` fails unless this replica leads and has replayed its log. Only its `ports` are needed.
     let ports = Writer::new(shared)?.ports;
     let names: Vec<_> = lock(&ports.channels.outboxes).keys().cloned().collect();
     let Some(target) = names.iter().find(|name| is_same_name(name, target)) else {
         return Err(rejected(format!("the service has no channel to `{}`", target.escape_debug())));
     };
     let courier = Courier { shared, ports: &ports, target };
+    // Get the receiver's position. `confirm` also proves that both the sender and the receiver still lead.
     let old_position = courier.confirm().map_err(rejected)?;
     // A channel has halted only if the receiver's position doesn't fit the outbox.
     let fits_outbox = courier.find(old_position).is_ok();
     if fits_outbox {
         return Err(rejected(format!("the channel to `{target}` hasn't halted")));
     }
+    // Skip the outbox's messages that the receiver has applied already, and move the receiver's position to
+    // just after them. The receiver moves it only if it is still at `old_position`.
     let resume_at = courier.outbox(|outbox| outbox.resume_at(old_position));
     let new_position = courier.ask(Action::Resume { from: old_position, to: resume_at }).map_err(rejected)?;
     if let Err(mismatch) = courier.find(new_position) {
         return Err(rejected(format!("the receiver has changed meanwhile, so try again: {mismatch}")));
     }
+    // Clear the halt, and wake the channel's own thread, which then continues to deliver.
     courier.note_delivery(new_position);
     ports.channels.changed.notify(usize::MAX);
     Ok(())
@@ -82,7 +94,8 @@ enum LastSeen {
 }
 
 impl<D: Declaration> Courier<'_, D> {
-    /// Delivers batches until the run ends or the channel is no longer in use. It retries after an error.
+    /// Delivers batches, and retries after an error. Returns when this run of the service ends, or when the
+    /// outbox is empty and this build doesn't declare the target.
     fn run(&self) {
         let mut backoff = RETRY_BACKOFF;
         let mut last_seen = LastSeen::Unknown;
@@ -95,7 +108,9 @@ impl<D: Declaration> Courier<'_, D> {
                     last_seen = self.report_and_wait(position);
                 }
                 Err(reason) => {
-                    // A halted channel stays halted, whatever else goes wrong.
+                    // The receiver may or may not have got the batch, so its position must be asked for
+                    // again. But a halted channel stays halted, and keeps its reported problem, whatever else
+                    // goes wrong.
                     if !matches!(last_seen, LastSeen::HaltedAt(_)) {
                         last_seen = LastSeen::Unknown;
                         self.note_problem(ChannelState::Waiting, reason);
@@ -118,6 +133,7 @@ impl<D: Declaration> Courier<'_, D> {
             }
             Err(mismatch) => {
                 self.note_problem(ChannelState::Halted, self.explain(mismatch, position));
+                // `resume` clears the problem that was just noted.
                 let is_resumed = || self.progress(|it| it.problem.is_none());
                 self.sleep(IDLE_INTERVAL, is_resumed);
                 LastSeen::HaltedAt(position)
@@ -133,12 +149,13 @@ impl<D: Declaration> Courier<'_, D> {
             LastSeen::Unknown | LastSeen::HaltedAt(_) => self.ask_position_and_deliver()?,
         };
         let fits_outbox = self.find(position).is_ok();
+        // If the channel has already halted at this position, the position was confirmed then.
         let has_halted_there = last_seen == LastSeen::HaltedAt(position);
         if fits_outbox || has_halted_there {
             return Ok(position);
         }
-        // The mismatch may only mean that one end is a leader that was replaced. So before the channel halts,
-        // both ends must prove that they still lead.
+        // The position doesn't fit. That may only mean that the sender or the receiver is a former leader
+        // with outdated state. So before the channel halts, both must prove that they still lead.
         self.confirm()
     }
 
@@ -152,8 +169,9 @@ impl<D: Declaration> Courier<'_, D> {
         format!("{mismatch}; a resume drops {applied} waiting messages, which it has applied")
     }
 
-    /// Sends the batch of messages that follows `start`, even if it is empty. Returns the receiver's new
-    /// position.
+    /// Sends the batch of messages that follows `start`, and returns the receiver's new position. An empty
+    /// batch is sent too: it asks for the position, so that an idle channel notices a restore of the
+    /// receiver.
     fn deliver_from(&self, start: Position) -> Answer {
         let messages = self.outbox(|outbox| outbox.batch(start));
         self.ask(Action::Deliver(Batch::new(start, &messages)))
@@ -164,6 +182,7 @@ impl<D: Declaration> Courier<'_, D> {
     fn ask_position_and_deliver(&self) -> Answer {
         let start = self.ask(Action::Deliver(Batch::default()))?;
         let messages = self.outbox(|outbox| outbox.batch(start));
+        // The batch is also empty if the position doesn't fit the outbox. The caller checks for that.
         if messages.is_empty() {
             return Ok(start);
         }
@@ -172,6 +191,7 @@ impl<D: Declaration> Courier<'_, D> {
 
     /// Returns the receiver's position, after both ends have proved by a commit that they still lead.
     fn confirm(&self) -> Answer {
+        // The receiver answers `Confirm` only after a commit in its own log.
         let position = self.ask(Action::Confirm)?;
         let confirmed = Writer::new(self.shared).and_then(|writer| writer.confirm_lead());
         confirmed.map_err(|error| format!("the sender can't confirm that it leads: {error}"))?;
@@ -185,6 +205,7 @@ impl<D: Declaration> Courier<'_, D> {
         let route = route.ok_or("the service isn't connected: add it and its targets to `Channels`")?;
         let answer =
             route.deliver(self.target, &encode(&Request { sender: route.sender.as_str(), action }))?;
+        // The decoded answer is itself a `Result`: the receiver's position, or its reason for refusing.
         postcard::from_bytes(&answer).map_err(|_| {
             "the receiver's answer is unreadable; run the same build on all servers".to_owned()
         })?
@@ -200,6 +221,7 @@ impl<D: Declaration> Courier<'_, D> {
         self.outbox(|outbox| outbox.find(receiver)).map(drop)
     }
 
+    /// Reads or changes what is known about this channel's delivery: the confirmed messages, and any problem.
     fn progress<T>(&self, change: impl FnOnce(&mut Progress) -> T) -> T {
         change(lock(&self.ports.channels.progress).entry(self.target.to_owned()).or_default())
     }
@@ -233,6 +255,7 @@ impl<D: Declaration> Courier<'_, D> {
     fn sleep(&self, limit: Duration, has_work: impl Fn() -> bool) {
         let deadline = Instant::now() + limit;
         loop {
+            // Listen before the check, so that no notification between the check and the wait is missed.
             let changed = self.ports.channels.changed.listen();
             if has_work() || self.ports.is_stopping.get() || Instant::now() >= deadline {
                 return;

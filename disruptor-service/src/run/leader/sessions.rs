@@ -1,4 +1,8 @@
 //! The entries that the leader writes for sessions: their ends, and what their clients have received.
+//!
+//! The *supervisor* is the thread that manages the running service. It calls `SessionWriter::write` once in
+//! each *round* of its loop. A session expires when its client has been disconnected for the *grace period*.
+//! An *acknowledgement* says how many of a session's messages the client has received.
 
 use std::time::{Duration, Instant, SystemTime};
 
@@ -24,8 +28,8 @@ const MAX_PAUSE_NANOS: i64 = 1_000_000_000;
 pub(crate) struct SessionWriter {
     /// The receipt of the last closing entry, until it is processed or lost.
     closing: Option<Receipt>,
-    /// Since when the next closing entries have waited. Only scheduled calls that were due by then come
-    /// first.
+    /// The time of the first attempt to log the next closing entries. Scheduled calls that were due by then
+    /// are logged first.
     due_since: Option<Instant>,
     /// Acknowledgements for which the log had no room.
     received: Vec<u8>,
@@ -35,7 +39,8 @@ pub(crate) struct SessionWriter {
 }
 
 impl SessionWriter {
-    /// Writes everything that is due, and returns how long the supervisor may sleep.
+    /// Logs the clients' acknowledgements and the ends of sessions, as far as they are due. Returns how long
+    /// the supervisor may sleep.
     pub(crate) fn write<D: Declaration>(
         &mut self,
         leading: &Leading<'_, D>,
@@ -50,8 +55,9 @@ impl SessionWriter {
         self.close_due(leading, nanos(now), max_sleep)
     }
 
-    /// Moves the ends of the grace periods by the time since the last round, if clients couldn't reconnect
-    /// during that time, or if the clock was set.
+    /// Moves the ends of the grace periods by the time since the last round, if that time must not count
+    /// against the clients. That is so if the process was frozen, if the clock was set, or if the server
+    /// accepts no more connections (`is_unreachable`).
     fn make_up_for_pause(&mut self, ports: &Ports, now: u64) {
         let last_round = self.ran_at.unwrap_or(now);
         self.ran_at = Some(now);
@@ -91,7 +97,8 @@ impl SessionWriter {
         max_sleep: Duration,
     ) -> Result<Duration, Failure> {
         let Leading { gate, handle, log } = leading;
-        // Wait until the previous batch is processed or lost.
+        // Wait until the previous batch is processed or lost. A session stays due until its closing entry is
+        // processed, so it would otherwise get a second such entry.
         if let Some(closing) = &self.closing
             && gate.is_in_flight(closing)
         {
@@ -99,12 +106,15 @@ impl SessionWriter {
         }
         self.closing = None;
 
+        // `due` marks the sessions as closing, and returns their closing entries. A batch must fit into the
+        // log's queue, which holds `ring_size` entries.
         let due = lock(&handle.ports.sessions).due(now, MAX_CLOSED_TOGETHER.min(log.ring_size()));
         if due.is_empty() {
             return Ok(time_to_next_deadline(&handle.ports, now, max_sleep));
         }
 
-        // A batch that was rejected keeps the time of its first attempt.
+        // The gate rejects the batch while a scheduled call that was due by `due_since` is unfinished. A
+        // retry keeps the time of the first attempt, so that later scheduled calls can't delay it forever.
         let due_since = *self.due_since.get_or_insert_with(Instant::now);
         match gate.close_sessions(&due, due_since) {
             Ok(receipt) => {
@@ -123,6 +133,7 @@ fn wake_when_processed<D: Declaration>(
     receipt: &Receipt,
     max_sleep: Duration,
 ) -> Duration {
+    // `wake_after` returns a zero duration if the entry is processed already, and otherwise `None`.
     leading.wake_after(receipt.sequence() + 1).unwrap_or(max_sleep)
 }
 

@@ -1,7 +1,11 @@
 //! Asks a type's `Deserialize` what it expects at one place.
 //!
-//! A deserializer follows a path of positions into the type, and ends with an error that describes what it
-//! has reached. So it needs hardly any values, which a type might reject.
+//! A *part* of a type is a field, a variant, or the content of a collection or an option. A *path* leads to a
+//! part by indices: `[0, 2]` is the third field of the first field.
+//!
+//! `Probe` is a deserializer without input. It follows a path into the type, and then fails with a `Node`, an
+//! error that describes the part that it has reached. So it seldom has to make up a value, which the type
+//! might reject. It does so only off the path, as for the earlier elements of a tuple.
 
 use std::any::type_name;
 use std::fmt;
@@ -26,7 +30,9 @@ const VALUE_PART: usize = 1;
 
 #[derive(Debug)]
 pub(super) struct Node {
+    /// How the part is encoded, such as `u32`, `enum` or `sequence`.
     pub(super) kind: String,
+    /// The names of its own parts, such as fields or variants.
     pub(super) names: Vec<String>,
 }
 
@@ -46,6 +52,7 @@ impl std::error::Error for Node {}
 
 impl de::Error for Node {
     fn custom<T: fmt::Display>(_: T) -> Self {
+        // The type has raised an error of its own, so the probe hasn't reached the part.
         Self::unknown()
     }
 }
@@ -64,17 +71,21 @@ pub(super) fn node<T: DeserializeOwned>(path: &[usize]) -> Node {
 
 #[derive(Clone)]
 struct Probe<'a> {
-    /// `None` makes the smallest value, which a tuple needs before its next element.
+    /// The rest of the path. `None` means that this value is off the path: the probe then makes up a minimal
+    /// value, as a tuple needs one for each element before the wanted one.
     path: Option<&'a [usize]>,
-    /// The types around this place.
+    /// The type names of the values around this one, outermost first. An unnamed type has an empty name.
     outer: Vec<&'static str>,
 }
 
-/// The parts of a container, and the one into which the path leads.
+/// The parts of a container, as they are handed to a visitor.
 struct Parts<'a> {
+    /// The index of the part into which the path leads, or `None` if the container is off the path.
     target: Option<usize>,
+    /// The probe for the `target` part.
     inner: Probe<'a>,
     names: Vec<String>,
+    /// The index of the next element or key for which the visitor will ask.
     next: usize,
 }
 
@@ -98,6 +109,7 @@ impl<'a> Probe<'a> {
             // This value is off the path, and is made only so that the visitor can continue.
             None => (None, None),
         };
+        // An unnamed type is pushed too, as an empty name, so that `outer` has one item for each level.
         self.outer.push(container.unwrap_or_default());
         Ok(Parts { target, inner: Self { path: rest_of_path, outer: self.outer }, names, next: 0 })
     }
@@ -112,6 +124,8 @@ impl<'a> Probe<'a> {
         }
     }
 
+    /// Visits a tuple, whose fields are named by their indices. A visitor takes them only in order, so it
+    /// gets made-up values for the fields before the one into which the path leads.
     fn tuple<'de, V: Visitor<'de>>(
         self,
         length: usize,
@@ -139,6 +153,8 @@ fn texts(names: &[&str]) -> Vec<String> {
     names.iter().map(|name| (*name).to_owned()).collect()
 }
 
+// Implements the methods for types without parts. Each line has the method, the kind to report if the path
+// ends there, and the visitor's call with a made-up value, for when the value is off the path.
 macro_rules! leaves {
     ($($method:ident $kind:literal $visit:ident($($value:expr)?),)*) => {$(
         fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Node> {
@@ -176,6 +192,7 @@ impl<'de> Deserializer<'de> for Probe<'_> {
     }
 
     fn is_human_readable(&self) -> bool {
+        // Answer as the binary codec does, because the description is of what that codec stores.
         false
     }
 
@@ -279,6 +296,7 @@ impl<'de> MapAccess<'de> for Parts<'_> {
 
     fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, Node> {
         self.next += 1;
+        // The map has a single key, the name of the target field.
         if self.next == 1 { self.name(seed).map(Some) } else { Ok(None) }
     }
 
@@ -331,6 +349,7 @@ impl<'de, 'a> EnumAccess<'de> for Parts<'a> {
     type Variant = Probe<'a>;
 
     fn variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<(S::Value, Probe<'a>), Node> {
+        // Choose the variant into which the path leads. Off the path, choose the first variant.
         Ok((self.name(seed)?, self.inner))
     }
 }
@@ -339,6 +358,7 @@ impl<'de> VariantAccess<'de> for Probe<'_> {
     type Error = Node;
 
     fn unit_variant(self) -> Result<(), Node> {
+        // If the path ends at this variant, `enter` returns its description as the error.
         self.enter("unit", Vec::new(), None).map(drop)
     }
 
