@@ -1,4 +1,7 @@
 //! Tokens and what they allow.
+//!
+//! A token's *scope* is the list of pipelines that it is limited to. A *ticket* is a signed text that stands
+//! in for a token for a limited time. A *user's ticket* also names an end user of a service.
 
 use std::fmt;
 use std::fs::File;
@@ -116,6 +119,7 @@ impl Grant {
         Self::new(Token { name: String::new(), role: Role::Admin, sha256: String::new() }, None)
     }
 
+    /// Whether the holder may issue tickets for end users, and so act as any of them.
     pub(crate) fn is_issuer(&self) -> bool {
         self.issuer || self.role == Role::Admin
     }
@@ -137,7 +141,7 @@ impl Grant {
         Token { name: self.name.clone(), role: self.role, sha256: self.sha256.clone() }
     }
 
-    /// Whether the token's scope includes this name.
+    /// Whether the token may be used for the pipeline `name`. A token without a scope covers all pipelines.
     pub(crate) fn covers(&self, name: &str) -> bool {
         let matches = |entry: &String| match entry.strip_suffix('*') {
             Some(prefix) => name.starts_with(prefix),
@@ -147,8 +151,8 @@ impl Grant {
     }
 }
 
-/// Returns the errors in the tokens that are limited to some pipelines, with JSON pointers relative to the
-/// list.
+/// Checks the tokens that are limited to some pipelines, and returns their errors. An error's JSON pointer
+/// begins with the token's index in `grants`.
 pub(crate) fn check_scopes(grants: &[Grant]) -> Vec<Problem> {
     let mut problems = Vec::new();
     for (index, grant) in grants.iter().enumerate() {
@@ -161,6 +165,8 @@ pub(crate) fn check_scopes(grants: &[Grant]) -> Vec<Problem> {
                 problems.push(invalid_entry(entry).at(format!("/{index}/pipelines/{number}")));
             }
         }
+        // A request gets only one entry for its token's hash, so the scopes of several entries wouldn't add
+        // up.
         let times_listed = grants.iter().filter(|other| other.sha256 == grant.sha256).count();
         if times_listed > 1 {
             problems.push(repeated_token(grant).at(format!("/{index}/sha256")));

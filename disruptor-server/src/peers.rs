@@ -32,13 +32,15 @@ impl Connections {
         *lock(&self.0) = None;
     }
 
-    /// Returns the pool, and creates it on first use. Fails if the certificates in `ca_file` can't be used.
+    /// Returns the pool, and creates it on first use or after `reset`. Only then is `ca_file` read. Fails if
+    /// its certificates can't be used.
     pub(crate) fn pool(&self, ca_file: Option<&Path>) -> Result<Pool, String> {
         let mut cached = lock(&self.0);
         if let Some(pool) = &*cached {
             return Ok(pool.clone());
         }
         let mut tcp = HttpConnector::new();
+        // Accept `https` URLs too. The `HttpsConnector` below adds TLS to their connections.
         tcp.enforce_http(false);
         tcp.set_nodelay(true);
         tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));

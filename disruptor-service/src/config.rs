@@ -14,7 +14,8 @@ use crate::handler::context::Context;
 use crate::ring::placement::Placement;
 use crate::stored::contract::Contract;
 
-/// Also applies to the sessions that a build without sessions inherits.
+/// How long a session stays open while its client is disconnected. This also applies if a build has no
+/// sessions, but finds open ones that an earlier build has left.
 pub(crate) const DEFAULT_GRACE: Duration = Duration::from_secs(10);
 
 type HandleSession = dyn Fn(&mut dyn Any, SessionEvent, &mut Context) + Send + Sync;
@@ -97,6 +98,8 @@ impl Config {
         own.map(|(_, handler)| handler.clone()).collect()
     }
 
+    /// Returns how long a session stays open while its client is disconnected. Even a service that gives its
+    /// clients no sessions needs this, for the open sessions that an earlier build has left.
     pub(crate) fn grace_nanos(&self) -> u64 {
         crate::base::sync::duration_nanos(self.grace.unwrap_or(DEFAULT_GRACE))
     }

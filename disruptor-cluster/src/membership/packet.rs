@@ -11,6 +11,9 @@
 //!
 //! All numbers are big-endian. Records and strings have a one-byte length prefix. A reader skips unknown
 //! bytes at the end of a record, so later releases can add fields without a new format.
+//!
+//! A *session* is a random number that identifies one run of a node, and has nothing to do with a service's
+//! sessions. A *greeting* is a hello, or the welcome that answers it. A *record* is a group of fields.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::ops::RangeInclusive;
@@ -109,6 +112,7 @@ impl Head {
             return Err(Refused::OtherFormat);
         }
         let kind = Kind::from_number(packet.try_get_u8()?)?;
+        // Greetings must have the format `GREETING`, and no other kind of packet may have it.
         let is_greeting = matches!(kind, Kind::Hello | Kind::Welcome);
         if is_greeting != (format == GREETING) {
             return Err(Refused::Malformed);
@@ -141,6 +145,8 @@ pub(super) fn take_text<'a>(packet: &mut &'a [u8]) -> Result<&'a str, Refused> {
 const LEFT: u8 = 1;
 const IPV6: u8 = 2;
 
+/// Writes a node's identity as one record. The record's first byte has the flags `LEFT`, for a node that has
+/// left the cluster gracefully, and `IPV6`.
 pub(super) fn put_identity(packet: &mut Vec<u8>, node: &Identity) {
     let mut record = Vec::with_capacity(140);
     let left_flag = if node.left { LEFT } else { 0 };
@@ -157,6 +163,8 @@ pub(super) fn put_identity(packet: &mut Vec<u8>, node: &Identity) {
     put_record(packet, &record);
 }
 
+/// Reads the record that `put_identity` writes. Any bytes after the name are fields of a later release, and
+/// are skipped.
 pub(super) fn take_identity(packet: &mut &[u8]) -> Result<Identity, Refused> {
     let mut record = take_record(packet)?;
     let flags = record.try_get_u8()?;

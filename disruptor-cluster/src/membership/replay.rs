@@ -1,4 +1,7 @@
 //! Rejects replayed packets.
+//!
+//! A *session* is a random number that identifies one run of a node. A packet names the sessions of its
+//! sender and its receiver, and has a counter that the sender raises with each packet.
 
 use std::collections::HashMap;
 
@@ -42,8 +45,8 @@ impl Window {
 pub(super) struct Windows(HashMap<u64, Window>);
 
 impl Windows {
-    /// Records a packet's counter, and returns whether the packet is new. A packet counts as old if more than
-    /// 127 later packets have overtaken it.
+    /// Records a packet's counter under its sender's `session`, and returns whether the packet is new. A
+    /// packet counts as old if more than 127 later packets have overtaken it.
     pub(super) fn is_new(&mut self, session: u64, counter: u64) -> bool {
         let window = self.0.entry(session).or_insert(Window { newest: counter, seen: 0 });
         if counter > window.newest {
@@ -52,8 +55,9 @@ impl Windows {
         window.insert(counter)
     }
 
-    /// Whether there are too many senders to track. The node must then start a new session, because it can
-    /// forget the counters safely only once it rejects all packets for its old session.
+    /// Whether there are too many senders to track. The node must then start a new session before it forgets
+    /// their counters. Otherwise it would accept replayed packets, whereas a new session makes it reject all
+    /// packets that are addressed to the old one.
     pub(super) fn is_full(&self) -> bool {
         self.0.len() >= MAX_SENDERS
     }

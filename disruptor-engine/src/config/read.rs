@@ -1,4 +1,10 @@
 //! Deserializes any `T: Deserialize` from the tree, and records the location of each error.
+//!
+//! The *tree* is a parsed TOML, YAML or JSON document, made of `Node`s. An error's *pointer* is the JSON
+//! pointer of its value, such as `/stages/0/name`.
+//!
+//! To find further errors, `all_faults` replaces each invalid value with `Value::Removed`, and deserializes
+//! again. Lists and tables skip such values.
 
 use std::fmt;
 use std::ops::Range;
@@ -106,7 +112,9 @@ impl Fault {
     }
 }
 
-/// Returns why a key is deliberately unsupported, if it is. `absent` lists such keys, each with its reason.
+/// Returns why a key is deliberately unsupported, if it is. `absent` lists such keys, each with its reason,
+/// and `known` has the valid keys. Returns `None` for a likely misspelling of a valid key, so that the caller
+/// suggests that key instead.
 fn absence_reason(key: &str, known: &[&str], absent: &[(&str, &str)]) -> Option<String> {
     let may_be_misspelt_known_key = closest(key, known.iter().copied()).is_some();
     if may_be_misspelt_known_key {
@@ -130,7 +138,8 @@ fn suggest(written: &str, known: &[&str]) -> Option<String> {
     }
 }
 
-/// Returns the new name of a key, if it has been renamed and the type accepts that name.
+/// Returns the new name of a renamed key, if that name is among the type's `known` keys. The check is needed
+/// because `new_name` searches the renamed keys of all types.
 fn newer(key: &str, known: &[&str]) -> Option<&'static str> {
     renamed::new_name(key).filter(|new| known.contains(new))
 }
@@ -158,6 +167,7 @@ impl Error for Fault {
         }
     }
 
+    /// Reports a value of the wrong type. If only quotes or brackets are wrong or missing, the hint says so.
     fn invalid_type(found: Unexpected<'_>, expected: &dyn Expected) -> Self {
         let expected = describe(&expected.to_string());
         let help = match found {
@@ -186,6 +196,7 @@ impl Error for Fault {
     fn unknown_field(field: &str, expected: &'static [&'static str]) -> Self {
         let mut fault = Self::new(format!("there is no key `{field}`"), None);
         fault.0.code = Code::UnknownKey;
+        // `into_problem` builds the hint from this, because only it knows the deliberately unsupported keys.
         fault.0.unknown_key = Some((field.to_owned(), expected));
         fault
     }
@@ -262,6 +273,7 @@ impl<'a> Reader<'a> {
     fn visit_text<'de, V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Fault> {
         match &self.node.value {
             Value::Integer(_) | Value::Float(_) | Value::Bool(_) if self.source.is_yaml => {
+                // Take the text as it is written, so that `1.10` doesn't become "1.1".
                 visitor.visit_str(&self.source.text[self.node.range.clone()])
             }
             _ => self.deserialize_any(visitor),
@@ -323,6 +335,7 @@ impl<'de> Deserializer<'de> for Reader<'_> {
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Fault> {
         match self.node.value {
+            // In YAML, a key with nothing below it is null. Treat it as an empty table.
             Value::Null => visitor.visit_map(Entries { rest: [].iter(), value: None, reader: self }),
             _ => self.deserialize_any(visitor),
         }
@@ -346,6 +359,8 @@ impl<'de> Deserializer<'de> for Reader<'_> {
         match &self.node.value {
             Value::Text(name) => visitor.visit_enum(Variant { name, content: None, reader: self }),
             Value::Table(entries) => {
+                // The table must have exactly one key, the variant's name. Entries whose errors were reported
+                // in an earlier round don't count.
                 let mut entries = entries.iter().filter(|entry| !matches!(entry.value.value, Value::Removed));
                 match (entries.next(), entries.next()) {
                     (Some(entry), None) => {
@@ -453,6 +468,7 @@ impl<'de> VariantAccess<'de> for Variant<'_> {
     fn unit_variant(self) -> Result<(), Fault> {
         match self.content {
             None => Ok(()),
+            // Besides the bare `name`, accept `name:` without a value, and `name: {}`.
             Some(Entry { value: Node { value: Value::Null, .. }, .. }) => Ok(()),
             Some(Entry { value: Node { value: Value::Table(entries), .. }, .. }) if entries.is_empty() => {
                 Ok(())

@@ -60,6 +60,7 @@ impl Budget {
     /// Returns how much of the budget is in use.
     #[must_use]
     pub fn usage(&self) -> Usage {
+        // An unlimited budget has no accounting, so it reports the usage of an empty one.
         self.read(Accounting::usage).unwrap_or_else(|| Accounting::new(usize::MAX).usage())
     }
 
@@ -101,6 +102,8 @@ impl Account {
     /// Returns an account whose reservations count against this pipeline and also against a client.
     #[must_use]
     pub fn with_client(self, client: impl Hash) -> Self {
+        // `owners` is `[pipeline, client]`. The accounting keeps both kinds of hashes in one map, so the tag
+        // "client" keeps a client apart from a pipeline with the same name.
         Self { owners: [self.owners[0], Some(hash(("client", client)))], ..self }
     }
 

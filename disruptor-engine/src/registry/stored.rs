@@ -12,12 +12,15 @@ use crate::Error;
 
 /// Reads a note without opening its stream.
 pub(crate) fn read_note(stream: &Path, name: &str) -> Result<Option<Vec<u8>>, Error> {
+    // A note is stored as the snapshot of a consumer whose name has this prefix. The snapshot also has a
+    // sequence, which isn't needed here.
     let name = format!("{NOTE_PREFIX}{name}");
     check_name(&name)?;
     Ok(load_snapshot(stream.join("consumers").join(name).join(SNAPSHOT))?.map(|(_, note)| note))
 }
 
-/// Reads the positions whose names begin with `prefix`, without opening their stream.
+/// Returns the name and the stored position of each consumer whose name begins with `prefix`, without opening
+/// the stream. A consumer is left out if its position file is missing or has no intact position.
 pub(crate) fn read_positions(stream: &Path, prefix: &str) -> Result<Vec<(String, Sequence)>, Error> {
     let directory = &stream.join("consumers");
     let mut positions = Vec::new();

@@ -1,9 +1,12 @@
 //! Saves the ids of [`Options::keep_ids`](crate::Options::keep_ids), so that they outlive their events.
 //!
-//! A stream that opens rebuilds its ids from its events. A publisher that has crashed may need any time before
-//! it can send its events again, and retention doesn't wait for it. So the ids go into `id_notes`:
+//! A stream drops a message whose id it knows, as a duplicate. It remembers the ids of its most recent
+//! events, the *id window*, and rebuilds them from those events when it opens. But a publisher that has
+//! crashed may send its events again much later, after retention has removed them. So the ids are also saved
+//! in notes, in the format of `id_notes`. When that happens depends on who decides on retention:
 //!
-//! - With shared retention, the leader saves them before it proposes to remove one of their events.
+//! - With *shared* retention, the leader decides for all replicas. It saves the ids before it proposes to
+//!   remove one of their events.
 //! - Otherwise the journal removes events by itself, and the writer saves their ids at retention's next turn.
 //!   A stream that goes idle or closes has no next turn, so it saves them at that moment. It also saves them
 //!   when it opens, because its events may have expired since a crash.
@@ -25,8 +28,8 @@ use crate::system::DiskSpace;
 const ROOM_FACTOR: usize = 4;
 
 impl StreamCore {
-    /// Restores the ids of removed events, and saves those of the others unless retention is shared. Call
-    /// this before retention runs.
+    /// Loads the saved ids of removed events. Unless retention is shared, it then saves the ids of the
+    /// remaining events, which may have expired while the stream was closed. Call this before retention runs.
     pub(super) fn open_kept_ids(&self) {
         self.load_kept_ids();
         if self.options.shares_retention {
@@ -35,7 +38,8 @@ impl StreamCore {
         let Some(prefix) = self.prefix_to_save() else { return };
         let committed = self.signal.committed();
         let ids = lock(&self.ids).plain_with_prefix(prefix, self.window_start()..committed);
-        // The stream must open on a full disk too. The writer then tries again.
+        // A failed save is no error, because the stream must open on a full disk too. The writer tries again
+        // later.
         if self.save_kept_ids(&ids) {
             self.set_first_unsaved_id(committed);
         }
@@ -45,7 +49,8 @@ impl StreamCore {
     pub(super) fn load_kept_ids(&self) {
         let mut ids = Vec::new();
         for number in 0..NOTES {
-            // A damaged note is among the stream's findings, until an operator or a replica replaces it.
+            // Skip a damaged note. The stream reports the damage until an operator or a replica replaces the
+            // note.
             if let Ok(Some(note)) = self.read_id_note(number) {
                 ids.extend(id_notes::decode(&note));
             }
@@ -53,7 +58,8 @@ impl StreamCore {
         if ids.is_empty() {
             return;
         }
-        // The journal has the ids of all later events.
+        // Take only the ids of events before the journal's first one. Later ids come from the journal's
+        // events.
         let removed = self.window_start()..self.tail().first_sequence().unwrap_or(0);
         ids.retain(|id| removed.contains(&id.sequence));
         lock(&self.ids).add_earlier(&ids);
@@ -62,6 +68,7 @@ impl StreamCore {
     /// Saves the ids of the events that the journal has removed by itself. Returns false if some may still be
     /// unsaved. Only the writer calls this.
     pub(super) fn save_removed_ids(&self) -> bool {
+        // With shared retention, the leader saves the ids before their events are removed.
         if self.options.shares_retention || self.prefix_to_save().is_none() {
             return true;
         }
@@ -70,27 +77,32 @@ impl StreamCore {
         first <= self.first_unsaved_id()
     }
 
-    /// Saves the ids of all events, because the journal's own thread can remove events until it has closed.
+    /// Saves the ids of all events when the stream closes. The ids of the removed events wouldn't be enough,
+    /// because the journal's own thread can remove more events until the journal has closed.
     pub(super) fn close_kept_ids(&self) {
         if !self.options.shares_retention {
             self.save_ids_below(self.signal.committed());
         }
     }
 
-    /// Saves the ids of the events below `first`, and returns the first event that retention must keep for
-    /// now. That is `first`, unless a publisher has locked the ids.
+    /// Saves the ids of the events below `first`, so that retention may remove these events. Returns the
+    /// first event that retention must keep for now. That is `first`, or an earlier event if a publisher has
+    /// locked the ids, so that they couldn't be saved.
     pub(super) fn save_ids_below(&self, first: Sequence) -> Sequence {
         let Some(prefix) = self.prefix_to_save() else { return first };
         let first_unsaved = self.first_unsaved_id();
         if first <= first_unsaved {
             return first;
         }
-        // A publisher may keep the lock until the writer, which is the caller, makes room in the queue.
+        // Waiting for the lock could deadlock. The caller may be the writer, and a publisher may keep the
+        // lock until the writer makes room in the queue.
         let Some(known) = try_lock(&self.ids) else { return first_unsaved };
         let committed = self.signal.committed();
         let ids = known.plain_with_prefix(prefix, self.window_start()..committed);
         drop(known);
 
+        // Only some events have an id with the prefix. If no unsaved id is below `first`, nothing needs
+        // writing yet. Otherwise, save the ids of all committed events.
         let oldest_unsaved = ids.iter().find(|id| id.sequence >= first_unsaved);
         let first_to_save = oldest_unsaved.map_or(committed, |id| id.sequence);
         if first <= first_to_save {
@@ -130,8 +142,8 @@ impl StreamCore {
         Ok(note.load_snapshot()?.map(|(_, bytes)| bytes))
     }
 
-    /// Whether ids of this size leave the disk's reserve alone, without which replicas can't decide on
-    /// retention.
+    /// Whether the disk can take `bytes` of ids without using its reserve, the space that the stream must
+    /// leave free. Replicas need that space to decide on retention. Also true if the free space is unknown.
     pub(crate) fn has_room_for_ids(&self, bytes: usize) -> bool {
         let space = DiskSpace::measure(&self.directory, self.options.leave_free);
         space.is_none_or(|space| space.has_room_for(bytes as u64))
@@ -151,7 +163,8 @@ impl StreamCore {
             };
             let own_ids = ids.iter().filter(|id| id_notes::number_of(id.sequence, id_window) == number);
             let bytes = id_notes::encode(own_ids);
-            // A note may begin with ids that have left the window since.
+            // Skip a note that has these ids already. Compare only its end, because it may begin with older
+            // ids that have since left the window.
             if saved.unwrap_or_default().ends_with(&bytes) {
                 continue;
             }

@@ -21,6 +21,8 @@ fn coding(headers: &HeaderMap) -> Result<Option<&'static str>, ApiError> {
     if !headers.contains_key(CONTENT_ENCODING) {
         return Ok(None);
     }
+    // The header may be repeated, and each value may list several codings. A value that isn't text becomes
+    // "?", which is rejected below.
     let values = headers.get_all(CONTENT_ENCODING).iter().map(|value| value.to_str().unwrap_or("?"));
     let values = values.collect::<Vec<_>>().join(",").to_ascii_lowercase();
     let codings: Vec<_> =
@@ -75,8 +77,9 @@ impl Encoded {
         self.decompressor.push(part);
     }
 
-    /// Decompresses the next chunk, or reports that more input is needed. Fails if the body is invalid, or if
-    /// the output so far exceeds both `free_bytes` and `MAX_RATIO` times the input.
+    /// Decompresses the next chunk, or reports that more input is needed. Fails if the body is invalid, or
+    /// expands too much. Any body may expand to `free_bytes`. Beyond that, the output so far may be at most
+    /// `MAX_RATIO` times the input, so that a small request can't fill the disk.
     pub(super) fn step(&mut self, free_bytes: u64) -> Result<Step, ApiError> {
         let max_bytes = free_bytes.max(self.compressed_bytes.saturating_mul(MAX_RATIO));
         if self.decompressed_bytes > max_bytes {
@@ -90,7 +93,8 @@ impl Encoded {
                 Ok(Step::Output(part))
             }
             Err(error) if error.kind() == ErrorKind::WouldBlock => Ok(Step::NeedsInput),
-            // Some clients set the header on every request, even on requests without a body.
+            // Treat an empty body as valid. Some clients set `Content-Encoding` on every request, even on
+            // requests without a body.
             Err(_) if self.compressed_bytes == 0 => Ok(Step::Output(None)),
             Err(error) => Err(ApiError::bad_request(format!("the body isn't valid {}: {error}", self.name))
                 .help(

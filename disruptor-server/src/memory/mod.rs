@@ -48,6 +48,7 @@ pub(crate) fn limit(setting: Option<ByteSize>) -> ByteSize {
 pub(crate) fn set_limit(budget: &Budget, setting: Option<ByteSize>) {
     let bytes = usize::try_from(limit(setting).0).unwrap_or(usize::MAX);
     budget.set_limit(bytes);
+    // Tune the process's allocator to the budget, so that it keeps little freed memory.
     allocator::configure(bytes);
 }
 
@@ -108,6 +109,8 @@ pub(crate) async fn return_unused(budget: Budget) {
         tokio::time::sleep(TRIM_INTERVAL).await;
         let recent_peak = budget.take_peak_bytes();
         peak_since_trim = recent_peak.max(peak_since_trim);
+        // The load has dropped if the last interval's peak of reserved memory is lower than the highest peak
+        // since the last trim, by at least a quarter and at least `MIN_TRIM_BYTES`.
         let min_drop = MIN_TRIM_BYTES.max(peak_since_trim / 4);
         let has_load_dropped = peak_since_trim - recent_peak >= min_drop;
         if has_load_dropped {

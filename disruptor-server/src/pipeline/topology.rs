@@ -7,12 +7,16 @@ use super::definition::DEFAULT_QUEUE_SLOTS;
 use super::flow::{Flow, JOURNAL};
 use crate::stages::kind_name;
 
+/// Describes a pipeline's stages for the API. `flow` has the graph of the stages in `definition`, and their
+/// order.
 pub(super) fn topology(definition: &Definition, flow: &Flow) -> Topology {
     let producers = match definition.producers.unwrap_or_default() {
         Producers::Multi => DrawnProducers::Multi,
         Producers::Single => DrawnProducers::Single,
     };
     let size = definition.size.unwrap_or(DEFAULT_QUEUE_SLOTS);
+    // `order_only` leaves out which stages are gates, and which fields they access. `of_pipeline` adds a
+    // title.
     let drawing = Drawing::from_plan(&flow.graph, &flow.plan).order_only().of_pipeline(
         &definition.name,
         size,
@@ -21,6 +25,7 @@ pub(super) fn topology(definition: &Definition, flow: &Flow) -> Topology {
     let mut stages = Vec::new();
     for &stage in flow.plan.order() {
         let name = flow.graph.name(stage);
+        // Every pipeline has the stage `journal`, so the definition gives no kind for it.
         let kind = if name == JOURNAL { JOURNAL } else { kind_name(definition, name) };
         let after = flow.after(name).map(str::to_owned).collect();
         stages.push(TopologyStage { name: name.to_owned(), kind: kind.to_owned(), after });

@@ -99,13 +99,17 @@ impl Pipelines {
     /// opened, the others still work.
     pub(crate) fn open(directory: &Path, kinds: StageKinds) -> io::Result<Self> {
         let lock = DirectoryLock::take(directory)?;
+        // Finish the deletions that an earlier run has begun.
         remove_leftovers(directory)?;
+        // Create the file that holds some disk space back, or remove it if the disk is nearly full.
         adjust_reserve(directory);
+        // Find out whether a stage has crashed the previous process, and record the crashes of this one.
         let crashes = kinds.watch_crashes(directory);
         let entries = fs::read_dir(directory)?.collect::<io::Result<Vec<_>>>()?;
         let names = entries.into_iter().filter_map(|entry| entry.file_name().into_string().ok());
         // Skip the directories that were moved aside or deleted, although they may still hold a definition.
         let names = names.filter(|name| moved_aside_from(name).is_none() && !is_deleted(name));
+        // `Capacity::claim` also raises the process's limit of open files as far as the OS allows.
         Ok(Self {
             directory: directory.to_owned(),
             crashes,
@@ -142,7 +146,8 @@ impl Pipelines {
         self.open.read().unwrap_or_else(PoisonError::into_inner).get(name).cloned()
     }
 
-    /// Removes a pipeline from the open pipelines.
+    /// Removes a pipeline from the open pipelines, and stops counting its files against the OS limit. The
+    /// pipeline itself isn't stopped.
     fn take_out(&self, name: &str) -> Option<Arc<Hosted>> {
         let removed = self.open.write().unwrap_or_else(PoisonError::into_inner).remove(name)?;
         self.capacity.release(removed.pipeline.spec());
@@ -192,6 +197,7 @@ impl Pipelines {
     fn insert(&self, name: &str, pipeline: Pipeline, instance: Option<Instance>) -> Arc<Hosted> {
         let hosted = Arc::new(Hosted::new(pipeline, instance));
         lock(&self.failed).remove(name);
+        // Count the pipeline's files against the OS limit of open files.
         self.capacity.reserve(hosted.pipeline.spec());
         let replaced = self
             .open
@@ -205,8 +211,11 @@ impl Pipelines {
         hosted
     }
 
-    /// Recomputes how many of the server's pipelines may be active, after a pipeline was added or removed.
-    /// The limit is set in the idle policy, which `hosted` shares with the other pipelines.
+    /// Recomputes how many of the server's pipelines may be active (not idle) at once. Call this after a
+    /// pipeline was added or removed, because that changes how many file descriptors are left.
+    ///
+    /// The limit is set in the idle policy that all pipelines share. `hosted` only gives access to that
+    /// policy.
     fn limit_active(&self, hosted: &Hosted) {
         if let Some(policy) = hosted.pipeline.stream().idle_policy() {
             self.capacity.apply(policy);
@@ -236,6 +245,8 @@ impl Pipelines {
     pub(crate) fn close(&self, limit: Duration) -> Vec<String> {
         let deadline = Instant::now() + limit;
         let _one_at_a_time = lock(&self.changes);
+        // The server may still be starting. Open no further pipelines, and wait for those that are being
+        // opened, so that `open` below is complete.
         self.unopened.cancel();
         let open = std::mem::take(&mut *self.open.write().unwrap_or_else(PoisonError::into_inner));
         let mut busy = Vec::new();
@@ -248,9 +259,12 @@ impl Pipelines {
             for (name, hosted) in group {
                 let left = deadline.saturating_duration_since(Instant::now());
                 busy.extend(hosted.pipeline.stop(left).into_iter().map(|stage| format!("{name}/{stage}")));
+                // `close` consumes one handle, hence the clone, but closes the stream for all handles.
                 hosted.pipeline.stream().clone().close();
             }
         }
+        // Mark the stop as clean by removing the file `.running`. Do so before releasing the directory's
+        // lock, because afterwards that file could be another server's.
         self.crashes.close();
         self.lock.release();
         busy

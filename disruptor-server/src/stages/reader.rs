@@ -1,4 +1,8 @@
 //! Reads a pipeline's events through its filters and maps.
+//!
+//! The results of filters and maps aren't stored, so a reader runs them again. Its *view* is the list of
+//! those filters and maps. An event *passes* if no filter drops it, and none of them fails on it. `View::see`
+//! then returns the event with the output of the maps.
 
 use std::io;
 use std::panic::{RefUnwindSafe, UnwindSafe};
@@ -72,6 +76,7 @@ pub(crate) enum Polled<'a> {
 
 impl Reader {
     pub(crate) fn new(consumer: Consumer, mut view: View) -> Self {
+        // Count the filters' memory against the same account as the consumer's buffers.
         view.charge_to(consumer.memory());
         Self {
             consumer,
@@ -94,7 +99,8 @@ impl Reader {
         Self { consumer: self.consumer.with_key(key), ..self }
     }
 
-    /// Whether a poll may run filters or wait for the index.
+    /// Whether a poll may block its thread: by running filters, or by waiting for the index, in which a
+    /// reader with a key looks up its events.
     pub(crate) fn may_block(&self) -> bool {
         self.has_filters() || self.consumer.has_key()
     }
@@ -123,11 +129,13 @@ impl Reader {
     /// # Errors
     /// As [`Consumer::next`].
     pub async fn wait_async(&mut self) -> Result<bool, ConsumeError> {
+        // Waiting lets other tasks run, so the next poll begins a new time slice.
         self.slice = None;
         if self.is_busy {
             // The last poll was interrupted, so don't wait for a new event. Yield, because the caller's loop
             // would otherwise monopolize the runtime's thread.
             tokio::task::yield_now().await;
+            // If a filter needs more memory, wait until that memory is reserved.
             self.view.reserve_async().await;
             return Ok(true);
         }
@@ -147,7 +155,8 @@ impl Reader {
             match self.advance()? {
                 Found::Event => return Ok(Some(self.view.see(self.consumer.current()?))),
                 Found::Nothing => return Ok(None),
-                // If a filter needs memory, wait for it. Then try again.
+                // If a filter needs memory, `reserve` waits for it. If only the time slice is over, it
+                // returns at once, because this method doesn't yield.
                 Found::Interrupted => _ = self.view.reserve(),
             }
         }
@@ -181,7 +190,8 @@ impl Reader {
         self.consumer.held_bytes() + self.view.result_bytes()
     }
 
-    /// Frees the reader's buffers. With `repeats`, the reader then receives its last event again.
+    /// Frees the reader's buffers. With `repeats`, the reader then returns its last event again, for a caller
+    /// that has sent only a part of that event and discarded the rest.
     pub(crate) fn release_memory(&mut self, repeats: bool) {
         self.view.free_result();
         // An event that still has to pass the view hasn't been returned yet, so it is always read again.

@@ -1,4 +1,6 @@
 //! What only the leader knows of the sessions: who is connected, and when each session must close.
+//!
+//! A session's *grace period* is how long it stays open while its client is disconnected.
 
 use std::collections::BTreeSet;
 
@@ -17,8 +19,9 @@ pub(super) enum Presence {
 }
 
 impl Presence {
-    /// Returns the time at which the session must close: the end of its grace period, or 0 if the leader has
-    /// already decided to close it. Returns `None` if the session has no deadline.
+    /// Returns the time at which the session must close, which is normally the end of its grace period. If
+    /// the leader has already decided to close it, this returns 0, so that it is due at once. Returns `None`
+    /// if the session has no deadline.
     pub(super) fn deadline(self) -> Option<u64> {
         match self {
             Self::Absent(deadline) => Some(deadline),

@@ -1,4 +1,7 @@
 //! How a leader sends the stream's events: as one record for each batch, or in chunks.
+//!
+//! A *record* is one message in the JetStream log. It is *in flight*, and listed in `flights`, from when it
+//! is sent until JetStream acknowledges it. A record is *full* if its events reach `record_size()` bytes.
 
 use disruptor_engine::replica::Batch;
 
@@ -10,18 +13,23 @@ use crate::nats::record::{Encoder, Record, split_events};
 pub(super) const OVERHEAD_BYTES: usize = 1024;
 
 impl Leading<'_> {
-    /// Whether a record of events may be sent now. Once `MAX_PARTIAL_RECORDS` are in flight, it must be full.
+    /// Whether a record of events may be sent now. Once `MAX_PARTIAL_RECORDS` are in flight, the next record
+    /// must be full, because a small record takes NATS and the standbys nearly as long as a large one.
     pub(super) fn may_send_events(&self) -> bool {
+        // `has_all` means that the stream is closed, and was read to its end.
         let is_stream_exhausted = self.has_all;
         self.has_room()
             && !is_stream_exhausted
             && (self.event_flights() < MAX_PARTIAL_RECORDS || self.has_full_record())
     }
 
-    /// Sends the next events as one record. If they are too large for that, this only queues their chunks.
+    /// Sends the next events as one record. If they are too large for that, this only queues their chunks,
+    /// which `send_event_part` sends later.
     pub(super) async fn send_events(&mut self) -> Result<(), Error> {
         let record_size = self.record_size();
+        // This never stops within a conditional append, so the batch may exceed `record_size`.
         self.source.read_whole(&mut self.batch, record_size)?;
+        // `ends` has one offset for each event.
         if self.batch.ends().is_empty() {
             return Ok(());
         }
@@ -45,7 +53,8 @@ impl Leading<'_> {
         let has_several_events = self.batch.ends().len() > 1;
         // A batch that is too large may still fit once it is compressed.
         let exceeds_record_size = self.batch.size() > record_size && message_bytes > record_size;
-        // Several events exceed the size only in a conditional append, which is always read whole.
+        // A batch of several events is too large only if it has a conditional append, which is always read
+        // whole.
         if has_several_events && exceeds_record_size {
             return true;
         }
@@ -74,6 +83,7 @@ impl Leading<'_> {
     /// Whether the next record would be full, assuming the same event size as in the previous record.
     fn has_full_record(&self) -> bool {
         let waiting_events = (self.source.limit() - self.source.next_sequence()).max(0) as usize;
+        // `batch` still has the events of the previous record. `ends` has one offset for each of them.
         let bytes_per_event = self.batch.size() / self.batch.ends().len().max(1);
         waiting_events.saturating_mul(bytes_per_event) >= self.record_size()
     }

@@ -1,7 +1,12 @@
 //! What a replica without a leader does next.
 //!
-//! This decides only *when* a replica stands. As long as no voter forgets, openraft elects no replica that
-//! lacks a committed entry. So a replica whose disk is in doubt never stands.
+//! A replica *stands* when it starts an election as a candidate. It first surveys the other replicas of its
+//! Raft *group*, and each responds with its state, a `Standing`. A *history* is the id of a Raft log.
+//! Replicas of different histories never exchange votes or entries.
+//!
+//! This decides only *when* a replica stands. openraft elects no replica that lacks a committed entry, as
+//! long as no voter forgets its votes or entries. A disk is *in doubt* if it may be an outdated copy, which
+//! has forgotten some. So a replica with such a disk never stands.
 
 use std::cmp::Ordering;
 
@@ -14,7 +19,7 @@ pub(crate) enum Step<'a> {
     /// The replica's history has been replaced, or has never begun.
     Forget,
     Stand,
-    /// No replica that responds has a log.
+    /// Found the group, because no replica that responds has a log.
     Found,
     /// Another replica is about to stand, or to notice that its leader is gone.
     Wait,
@@ -36,22 +41,24 @@ pub(crate) fn decide<'a>(
 ) -> Step<'a> {
     let cluster_leader = latest_leader_of_cluster(key, others, cluster);
     let Some(history) = own.history else { return decide_without_history(cluster_leader, others) };
+    // An operator has chosen another replica's history to replace this one.
     if others.iter().filter_map(|it| it.history).any(|theirs| theirs.supersedes(history)) {
         return Step::Forget;
     }
     if let Some(leader) = latest_leader_of_history(others, history) {
         return Step::Follow(leader);
     }
-    // If the cluster has a leader, that leader has another history. A replica that has applied nothing then
-    // gives up its own history.
+    // This history has no leader, so `cluster_leader` leads another one. If this replica has applied no
+    // entry, its history has never really begun, and the replica gives it up.
     if !own.has_applied && cluster_leader.is_some() {
         return Step::Forget;
     }
     decide_election(key, own, history, members, others, is_overdue)
 }
 
-/// Returns the leader with the latest history, and then the latest vote. A pipeline's leader must belong to
-/// `cluster`, while the leader of the list of pipelines may belong to any.
+/// Returns the leader of the group `key`. If several of the `others` claim to lead, the latest history wins,
+/// and then the latest vote. A pipeline's leader must belong to `cluster`. The leader of `Key::REGISTRY`, the
+/// group that replicates the list of pipelines, may belong to any cluster.
 fn latest_leader_of_cluster<'a>(
     key: &Key,
     others: &'a [Standing],
@@ -92,25 +99,28 @@ fn decide_election(
     if !are_majority(members, eligible.clone()) {
         return Step::Stuck;
     }
-    // openraft counts a candidate's own vote, which a disk in doubt must not give.
+    // Only a voter may stand. A candidate votes for itself, so its disk must not be in doubt either.
     if !own.is_voter || own.is_in_doubt {
         return Step::Wait;
     }
-    // A replica that still follows a leader would refuse its vote.
+    // A replica that still hears from a leader would refuse to vote, so wait until a majority has no leader.
     let leaderless = eligible.clone().filter(|it| !it.is_following);
     if !are_majority(members, leaderless.clone()) {
         return Step::Wait;
     }
+    // An overdue election no longer waits for rivals or for a better candidate.
     if is_overdue {
         return Step::Stand;
     }
-    // Standing would depose another candidate, such as the successor in a handover. That successor may still
-    // report that it follows, so search all eligible replicas.
+    // Wait if another replica is a candidate already, such as the successor in a handover, because a new
+    // election would depose it. That successor may still report that it follows, so search `eligible` and not
+    // only `leaderless`.
     let mut rivals = eligible.filter(|it| it.replica != own.replica);
     if rivals.any(|it| is_candidate(it, own)) {
         return Step::Wait;
     }
-    // The best candidate has the latest log. Readiness and then the rank break a tie.
+    // The best candidate has the latest log entry. In a tie, one that is ready to serve wins, and then `rank`
+    // decides, a pseudo-random number that all nodes compute alike.
     let best =
         leaderless.filter(|it| it.is_voter).max_by_key(|it| (it.last, it.is_ready, key.rank(it.member.disk)));
     if best.is_some_and(|best| best.replica == own.replica) { Step::Stand } else { Step::Wait }
@@ -118,7 +128,7 @@ fn decide_election(
 
 /// Whether a replica may take part in an election of this history.
 fn is_eligible(replica: &Standing, history: History) -> bool {
-    // A founding member has no history until its first vote.
+    // A replica without a history counts too, because a founding member has none until its first vote.
     !replica.is_in_doubt && replica.history.is_none_or(|theirs| theirs == history)
 }
 
@@ -129,12 +139,14 @@ fn are_majority<'a>(members: &Members, replicas: impl Iterator<Item = &'a Standi
 
 /// Whether the replica `own` should regard `other` as a candidate in a running election.
 fn is_candidate(other: &Standing, own: &Standing) -> bool {
+    // `vote.leader` is the replica that got the vote, whether or not it has won.
     let votes_for_itself = other.vote.leader == other.replica;
     if !votes_for_itself {
         return false;
     }
     match other.vote.cmp(&own.vote) {
-        // The vote is news to `own`. Even a won vote counts, because the winner must sync before it tells.
+        // `own` hasn't seen this vote yet. `other` counts as a candidate even if it has won, because a winner
+        // must sync to its disk before it tells the other replicas.
         Ordering::Greater => true,
         // If `own` already knows that the vote was won, the election is over: `other` is a former leader.
         Ordering::Equal => !other.vote.is_won,

@@ -1,4 +1,7 @@
 //! What a replica knows after a restart, apart from its log.
+//!
+//! A *history* is the id of a Raft log, which all replicas of that log share. A stream's *past* says where
+//! its events come from: nowhere yet, an unreplicated stream, NATS, or a history.
 
 use disruptor_engine::Sequence;
 use serde::{Deserialize, Serialize};

@@ -1,5 +1,8 @@
 //! Publishers, which encode messages and deduplicate them by id.
 //!
+//! Here, a *call* is one call of a publishing method, and not a service's call. A publisher's `inlet` is its
+//! handle to the stream's current queue.
+//!
 //! | module | purpose |
 //! |---|---|
 //! | `send` | takes a call's messages to the queue |
@@ -93,6 +96,7 @@ impl Publisher {
 
     /// Frees this publisher's buffers, for a stream that goes [idle](crate::Options::idle).
     pub fn detach(&mut self) {
+        // Drop the reference to the queue too, so that the idle stream can free the queue.
         self.inlet.leave();
         self.stored = Vec::new();
         self.ends = Vec::new();
@@ -259,6 +263,7 @@ impl Publisher {
     pub fn last_receipt(&mut self) -> Result<Receipt, PublishError> {
         let queue = self.inlet.open_queue(&self.core)?;
         let last = queue.next_sequence() - 1;
+        // Nothing is published here, so the receipt has no new events, and only waits for the event `last`.
         let (first_new, new_events) = (None, 0);
         Ok(Receipt::new(&self.core, queue.epoch, first_new, new_events, Some(last)))
     }
@@ -281,12 +286,13 @@ impl Publisher {
         receipt: &mut Option<Receipt>,
     ) -> Result<Sequence, PublishError> {
         let Self { core, inlet, .. } = self;
+        // This fails while replication refuses events. `max_bytes` is the size limit of one event.
         let max_bytes = core.admit()?;
         let events = messages.len();
         assert!(events > 0, "an empty batch has no first event");
         let waits = false;
         // The closure returns a nested result. The outer one fails if the queue refuses the events. The inner
-        // one becomes `append_result`.
+        // one, `append_result`, is the first event's sequence, or an error from encoding the messages.
         let Sent { epoch, first: append_result } =
             inlet.with_queue(core, waits, previous, |queue: &Queue| {
                 let appender = queue.try_append(events)?;
@@ -328,6 +334,8 @@ impl Publisher {
     ) -> Result<Receipt, PublishError> {
         loop {
             let committed = self.core.signal.committed();
+            // `Full` means that the queue is full, or that the condition depends on uncommitted events.
+            // Either way, wait briefly for a commit beyond `committed`, and try again.
             match self.try_publish_if(condition, None, messages) {
                 Err(PublishError::Full) => self.core.wait_to_check_again(committed),
                 result => return result,
@@ -349,12 +357,17 @@ impl Publisher {
         key: Option<IdempotencyKey<'_>>,
         messages: &[Message<'_>],
     ) -> Result<Receipt, PublishError> {
+        // `check` borrows the core while `self` is borrowed mutably, so it needs a handle of its own.
         let core = Arc::clone(&self.core);
         let most = self.core.options.ring;
         if messages.len() > most {
             return Err(PublishError::TooManyEvents { events: messages.len(), most });
         }
+        // Look up the last committed event that the condition is about. Sending completes the check, against
+        // the uncommitted events.
         let check = Check::begin(&core, &mut self.inlet, condition)?;
+        // Messages without a key get the condition's key. That is an event's key, unlike the idempotency
+        // `key`.
         let messages = messages.iter().map(|it| Message { key: it.key.or(condition.key), ..*it });
         let previous = None;
         let waits = false;
@@ -396,6 +409,8 @@ impl Publisher {
         self.publish_all([Message { due: Some(due), ..message.into() }], waits)
     }
 
+    /// Publishes messages without a condition, an idempotency key or a previous event to depend on. If the
+    /// queue is full, this waits if `waits` is true, and otherwise returns `PublishError::Full`.
     fn publish_all<'a>(
         &mut self,
         messages: impl IntoIterator<Item = Message<'a>>,

@@ -58,6 +58,7 @@ static OPERATIONS: LazyLock<matchit::Router<BTreeMap<String, Operation>>> = Lazy
 });
 
 impl Operation {
+    /// Returns the description of a request's route. `HEAD` takes the same parameters and headers as `GET`.
     fn find(method: &Method, path: &str) -> Option<&'static Self> {
         let method = if method == Method::HEAD { "get" } else { method.as_str() };
         let mut methods = OPERATIONS.at(path).ok()?.value.iter();
@@ -73,6 +74,7 @@ impl Operation {
     }
 }
 
+/// Puts a name from the request in backticks, shortened and escaped so that it can go into a header.
 fn quote(name: &str) -> String {
     format!("`{}`", name.chars().take(MAX_NAME_CHARS).flat_map(char::escape_default).collect::<String>())
 }
@@ -86,6 +88,7 @@ pub(super) fn check<B>(request: &Request<B>) -> Result<Vec<HeaderValue>, ApiErro
     let headers = request.headers();
     check_transfer_coding(headers)?;
     let Some(operation) = Operation::find(method, path) else { return Ok(Vec::new()) };
+    // `takes_conditions` is true for exactly the two paths of a pipeline's events.
     let publishes = method == Method::POST && takes_conditions(path);
     let mut warnings = Warnings::default();
     if let Some(query) = request.uri().query() {
@@ -131,6 +134,7 @@ fn check_parameters(
             continue;
         }
         check_utf8(&name, value)?;
+        // `until` delays the response until a stage has handled the event, and `timeout` limits that wait.
         if publishes && name == "timeout" && !has_parameter(query, "until") {
             warnings.add("the parameter `timeout` has no effect without `until`".to_owned());
         }
@@ -147,7 +151,8 @@ fn has_parameter(query: &str, wanted: &str) -> bool {
     split_query(query).any(|(name, _)| name == wanted)
 }
 
-/// Rejects a parameter that the route lacks, if it is meant to prevent a change that this method may make.
+/// Checks a parameter that the route doesn't have. Fails if the client meant it to prevent a change, as with
+/// `dry_run`, and the method may change something. The change would otherwise be made anyway.
 fn check_safe_to_ignore(method: &Method, name: &str) -> Result<(), ApiError> {
     if !method.is_safe() && is_safeguard(name) {
         let detail = format!("this route has no parameter {}, so nothing was changed", quote(name));
@@ -183,7 +188,7 @@ fn may_have_effect(operation: &Operation, name: &HeaderName, headers: &HeaderMap
         return publishes && is_used_attribute(name, headers);
     }
     if name == DRY_RUN {
-        // A dry run only asks whether the idempotency key would be accepted.
+        // A dry run only asks whether the idempotency key would be accepted, so it needs such a key.
         return publishes && headers.contains_key(IDEMPOTENCY_KEY);
     }
     if name == IDEMPOTENCY_KEY || name == IDEMPOTENCY_PART || name == LAST_EVENT_ID {
@@ -197,6 +202,7 @@ fn may_have_effect(operation: &Operation, name: &HeaderName, headers: &HeaderMap
 fn is_used_attribute(name: &HeaderName, headers: &HeaderMap) -> bool {
     // Only in binary mode are the attributes in the headers. In structured mode, they are in the body.
     let is_binary_mode = headers.contains_key("ce-specversion") && !is_structured(headers);
+    // In binary mode, `Content-Type` gives the attribute `datacontenttype`.
     let is_overridden = name == "ce-datacontenttype" && headers.contains_key(CONTENT_TYPE);
     is_binary_mode && !is_overridden
 }

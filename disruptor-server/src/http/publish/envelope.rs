@@ -1,4 +1,11 @@
 //! Sets the envelope fields from a request on its events, and publishes the events to the queue.
+//!
+//! The *envelope fields* are what an event has besides its data, such as its key, kind and attributes. The
+//! events' key, `query.key`, is unrelated to the request's idempotency key, `Envelope::key`.
+//!
+//! A *condition*, or `Expectation`, says which event must be the last one, of a key or of the pipeline, for
+//! the request to be published. A *binary* CloudEvent has its attributes in the headers, and a *structured*
+//! one has them in its JSON body.
 
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderMap, StatusCode};
@@ -87,8 +94,9 @@ impl RequestKey {
         Some(Self { key: key.to_owned(), part: Some(number.parse().ok()?), end })
     }
 
-    /// Returns the stream's idempotency key for `events` events that follow `before` earlier ones, as if the
-    /// request ended with them. Fails if that makes more than `MAX_EVENTS_WITH_KEY` events in all.
+    /// Returns the idempotency key with which to publish `events` events, after the request's first `before`
+    /// events. The key assumes that the request ends with these events, and `key_for_chunk` corrects that if
+    /// it doesn't. Fails if `before + events` exceeds `MAX_EVENTS_WITH_KEY`.
     fn stream_key(&self, before: u64, events: usize) -> Result<IdempotencyKey<'_>, ApiError> {
         if before + events as u64 > MAX_EVENTS_WITH_KEY {
             let detail =
@@ -168,6 +176,8 @@ impl Envelope {
         let is_structured_cloud_event = matches!(self.cloud_mode, Some(Mode::Structured));
         let declared = headers.get(CONTENT_TYPE).and_then(|it| it.to_str().ok()).unwrap_or_default();
         match media {
+            // A type such as NDJSON describes the whole body, and not its events. `Unknown` means that the
+            // request has no type, or only curl's default.
             Media::Lines | Media::Unknown => None,
             Media::Bytes => Some(declared),
             Media::Json if is_structured_cloud_event => Some(content::CLOUD_EVENT),
@@ -179,6 +189,8 @@ impl Envelope {
         }
     }
 
+    /// Returns the attributes that all events of the request get: those of a binary CloudEvent, or else only
+    /// the content type.
     fn attributes(&self) -> Option<&Attributes> {
         self.cloud_mode.as_ref().and_then(Mode::attributes).or(self.content_type.as_ref())
     }
@@ -192,7 +204,8 @@ impl Envelope {
         self.query.until.is_some() || self.expectation.is_some() || self.cloud_mode.is_some()
     }
 
-    /// Derives the fields of each CloudEvent, and adds their size to `memory`.
+    /// Derives the id, key and kind of each CloudEvent from its attributes. It first waits until `memory` has
+    /// grown by the size of these fields. Does nothing if the request isn't declared as CloudEvents.
     pub(super) async fn read_cloud_fields(
         &mut self,
         events: &Events,
@@ -209,7 +222,8 @@ impl Envelope {
         self.key.is_some()
     }
 
-    /// Whether a repeated request stores no event twice. A CloudEvent is recognised by its attributes.
+    /// Whether the request can be repeated without storing any event twice. That takes an idempotency key, or
+    /// that all events are CloudEvents, whose ids let the stream drop duplicates.
     pub(super) fn is_idempotent(&self) -> bool {
         let has_only_cloud_events =
             self.cloud_mode.is_some() && self.cloud_fields.iter().all(Option::is_some);
@@ -219,6 +233,7 @@ impl Envelope {
     /// Returns the number of bytes that the request's fields add to this many stored events.
     pub(super) fn field_bytes(&self, events: usize) -> usize {
         let PublishQuery { key, kind, correlation, causation, .. } = &self.query;
+        // The idempotency key is stored as each event's id.
         let id_bytes = self.key.as_ref().map_or(0, |key| key.key.len());
         let attribute_bytes = self.attributes().map_or(0, Attributes::stored_bytes);
         let text_bytes: usize =
@@ -242,7 +257,8 @@ impl Envelope {
         has_parameters || self.attributes().is_some() || self.cloud_mode.is_some()
     }
 
-    /// Returns the messages for a part of the request. `before` is the number of earlier events.
+    /// Returns the messages for some consecutive events of the request, with their envelope fields set.
+    /// `before` is the number of earlier events in the request.
     fn messages<'a>(&'a self, part: Part<'a>, before: u64) -> impl Iterator<Item = Message<'a>> + Clone {
         let PublishQuery { key, kind, correlation, causation, .. } = &self.query;
         let attributes = self.attributes();
@@ -269,9 +285,9 @@ impl Envelope {
         })
     }
 
-    /// Fails if the idempotency key was already used for different events, and publishes nothing. `events`
-    /// must be the last events of the request, and `before` is the number of earlier ones. A request without
-    /// a key always passes.
+    /// Checks the idempotency key without publishing anything. Fails if the key was already used for
+    /// different events. `events` must be the last events of the request, and `before` is the number of
+    /// earlier ones. A request without a key always passes.
     pub(super) fn check(&self, hosted: &Hosted, events: &Events, before: u64) -> Result<(), ApiError> {
         let Some(key) = &self.key else { return Ok(()) };
         let messages = events.parts(usize::MAX).flat_map(|part| self.messages(part, before));
@@ -280,8 +296,8 @@ impl Envelope {
     }
 
     /// Queues events, and adds their receipts to `sent` without waiting for their commit. They go in chunks
-    /// of at most `max_events`, or all at once if the request has a condition. The caller holds the
-    /// [claim](Self::claim).
+    /// of at most `max_events`, or all at once if the request has a condition. The caller must hold the
+    /// result of [`claim`](Self::claim), so that no other request publishes with the same idempotency key.
     pub(super) async fn publish(
         &self,
         hosted: &Hosted,
@@ -325,8 +341,10 @@ impl Envelope {
             let is_last_chunk = start + length >= end;
             let next = if is_last_chunk { place.next } else { Some(Next::Event) };
             let chunk_key = key.map(|key| key_for_chunk(key, start, next));
-            // Nothing is published if the events before this chunk were lost, so the request has no gap.
+            // If the journal has lost the events of the `previous` receipt, `publish` refuses this chunk. So
+            // the request's stored events never have a gap.
             let previous = sent.last().map(|sent| &sent.receipt).or(place.previous);
+            // Both branches publish the same events. The second skips the checks for fields on each event.
             let receipt = if has_fields {
                 hosted.publish(previous, chunk_key, self.messages(chunk, start)).await?
             } else {
@@ -347,10 +365,12 @@ impl Envelope {
         events: &Events,
     ) -> Result<Receipt, ApiError> {
         let stream = hosted.pipeline.stream();
+        // The events are queued in one step, so they must all fit into the queue.
         if events.len() > stream.ring_size() {
             return Err(PublishError::TooManyEvents { events: events.len(), most: stream.ring_size() }.into());
         }
         let messages: Vec<_> = events.parts(usize::MAX).flat_map(|part| self.messages(part, 0)).collect();
+        // This is the events' key, and not the idempotency key. A condition on the whole pipeline ignores it.
         let condition = expectation.to_condition(self.query.key.as_deref().unwrap_or_default(), hosted)?;
         Ok(hosted.publish_if(condition, key, &messages).await?)
     }

@@ -1,7 +1,11 @@
 //! The records and markers that the stages of a running server share.
 //!
-//! A marker says what a stage is doing, in case the process is killed. A suspect takes a *turn*, during which
-//! no other stage sets a marker, so that another crash can have only one cause.
+//! A *marker* says what a stage is doing, in case the process is killed. It is written to a *slot*, a
+//! numbered entry of the file `.running` (`Open::log`). A *record* remembers at which event or activity a
+//! stage has crashed.
+//!
+//! A *suspect* is a stage that retries that event or activity. It takes a *turn*, during which no other stage
+//! sets a marker, so that another crash can have only one cause.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -98,7 +102,8 @@ impl Open {
         }
     }
 
-    /// Marks the server's stop as clean. Only the first call has an effect.
+    /// Marks the server's stop as clean, by removing the file `.running`. Only the first call has an effect,
+    /// because the file may later be another server's.
     pub(super) fn close(&self) {
         let was_closed = std::mem::replace(&mut lock(&self.state).is_closed, true);
         if !was_closed {
@@ -106,14 +111,15 @@ impl Open {
         }
     }
 
-    /// Writes the records to the file `.crashes`, unless the server has stopped. The directory may then
-    /// belong to another server.
+    /// Writes the records to the file `.crashes`. Does nothing once the server has stopped, because the
+    /// directory may then belong to another server.
     fn store(&self, state: &State) {
         if !state.is_closed {
             records::store(&self.directory, &state.records);
         }
     }
 
+    /// Removes a pipeline's obsolete records, from the file too. `pipeline` is the hash of its name.
     pub(super) fn forget_if(&self, pipeline: u64, is_obsolete: impl Fn(&Record) -> bool) {
         let mut state = lock(&self.state);
         let count = state.records.len();
@@ -138,7 +144,8 @@ impl Open {
         // Let the stages that are already running finish.
         let mut state =
             self.wait(stopper, |state| state.has_markers() && claimed_at.elapsed() < ISOLATION_TIMEOUT);
-        // The turn is already claimed, but its time starts to run only now.
+        // `claim_turn` has put the turn's start in the future, to cover the wait above. Set the real start,
+        // so that the suspect runs alone for up to `ISOLATION_TIMEOUT` from now.
         state.turn = Some(Turn { suspect: place.id, began: Instant::now() });
         let slot = self.set_marker(&mut state, place);
         Marker { open: self, place, slot, is_suspect: true }
@@ -158,7 +165,8 @@ impl Open {
     /// Writes a marker to a free slot, and returns the slot.
     pub(super) fn set_marker(&self, state: &mut State, place: Place) -> usize {
         let slot = state.take_slot();
-        // A stopped server's file is already unlinked, so this write can't affect another server.
+        // This needs no check of `is_closed`. A stopped server's file is already unlinked, so the write can't
+        // affect another server.
         log::mark(&self.log, slot, Some(place));
         slot
     }
@@ -166,7 +174,8 @@ impl Open {
     pub(super) fn clear_marker(&self, state: &mut State, slot: usize) {
         log::mark(&self.log, slot, None);
         state.slots[slot] = false;
-        // Stages wait for markers only because of a suspect's turn.
+        // Threads wait only if there is a turn: the suspect for the other markers to be cleared, and the
+        // other stages for the turn to end.
         if state.turn.is_some() {
             self.changed.notify_all();
         }

@@ -1,8 +1,14 @@
 //! The thread of a file input. It scans for files, stores the results of the scan, and then reads the files.
 //!
-//! That order makes recovery possible. A file is stored, and replicated, before its first event is published,
-//! so every id in the stream names a file that the positions know. The counts of published events may lag.
-//! A start therefore reads the stream from the stored sequence, and raises them to the ids that it finds.
+//! That order makes recovery possible. The input's *positions* (`AllKnown`) list the known files, each with a
+//! number and a count of its published events. An event's id has the file's number and the event's index in
+//! the file. The positions are stored, and replicated, before a new file's first event is published, so they
+//! know every file that an id in the stream names. The stored counts may lag. A start therefore reads the
+//! stream from the stored sequence, and raises the counts to cover the ids that it finds.
+//!
+//! A *tail* is the state of a file that is being read: its open handle and its decoder. A file is *missing*
+//! while scans don't find it but it may reappear, and *gone* once the input has stopped waiting for it. A
+//! *fingerprint* is a file's length, with checksums of its first and last bytes.
 
 mod read;
 mod report;
@@ -115,7 +121,8 @@ impl Follower {
             input,
             feed,
         };
-        // A new input begins now, and not when its thread first runs.
+        // `load` records the start time of a new input. Call it here, so that this time doesn't depend on
+        // when the thread first runs.
         let loaded = follower.load();
         let stream = stream.clone();
         Box::new(move || {
@@ -130,14 +137,16 @@ impl Follower {
         let stored = self.positions.load()?;
         self.is_first = stored.is_none();
         self.known = stored.unwrap_or_else(AllKnown::new);
+        // Fill in the fields that the program's first release didn't store.
         self.known.migrate();
+        // `since` is when the input first started. Scans use it to skip rotated files that are older.
         let lacks_start_time = self.known.since == 0;
         if lacks_start_time {
             self.known.since = time(SystemTime::now());
         }
         let files = &self.known.files;
         if self.is_replicated {
-            // Another server may have read these files, so this one should expect them.
+            // A former leader may have read these files, so scans expect to find copies of them here.
             self.inherited =
                 files.iter().filter(|file| file.is_inheritable()).map(|file| file.number).collect();
         }
@@ -145,8 +154,9 @@ impl Follower {
         Ok(())
     }
 
-    /// Recovers the positions, and tries again until the disk works or an operator has restored them.
-    /// `loaded` is the result of the first [`load`](Self::load). Returns false if the input must end instead.
+    /// Recovers the positions. After an error, it loads them again and retries, until the disk works or an
+    /// operator has restored them. `loaded` is the result of the first [`load`](Self::load). Returns false if
+    /// the input must end instead.
     fn start(&mut self, mut loaded: Result<(), String>, stream: Stream) -> bool {
         while let Err(reason) = self.recover_if_loaded(loaded, &stream) {
             let goes_on = self.pause_after_error(reason);
@@ -155,6 +165,7 @@ impl Follower {
             }
             loaded = self.load();
         }
+        // Show the input as running, in case an error above has shown it as waiting.
         self.feed.progress.resume();
         true
     }
@@ -267,9 +278,11 @@ impl Follower {
 
     /// Scans for files, and reads any new data.
     fn step(&mut self) -> Result<Pass, Stop> {
+        // Give the scan the open files too, so that a file that was moved away or deleted is still read.
         let held: Vec<_> = self.tails.values().filter_map(Tail::held).collect();
         let Some(mut scan) = self.scan_files(&held)? else { return Ok(Pass::Outdated) };
         self.adopt_scan(&mut scan)?;
+        // `follow` publishes a file's new events. It returns false if the file has changed since the scan.
         let mut all_match_scan = true;
         for (number, entry) in scan.in_order() {
             all_match_scan &= self.follow(number, entry)?;
@@ -278,12 +291,16 @@ impl Follower {
         if !all_match_scan {
             return Ok(Pass::Outdated);
         }
+        // Update the input's status. Under `disruptor run`, this fails if a problem blocks the input.
         self.report(&scan)?;
         Ok(Pass::Complete)
     }
 
-    /// Finds the input's files, including the open ones in `held`. Returns `None` if they changed meanwhile.
+    /// Finds the input's files, including the open ones in `held`. Returns `None` if files were renamed or
+    /// truncated during the scan.
     fn scan_files(&mut self, held: &[Entry]) -> Result<Option<Scan>, Stop> {
+        // `waits` says whether to wait for missing or unfinished files, which `disruptor run` (`is_local`)
+        // doesn't do.
         let rules = Rules {
             selector: &self.selector,
             is_first: self.is_first,
@@ -296,6 +313,9 @@ impl Follower {
 
     /// Makes the files of a scan the known files, and acts on what has changed. Leaves `scan.known` empty.
     fn adopt_scan(&mut self, scan: &mut Scan) -> Result<(), Stop> {
+        // Store changes before any file is read, so that a restart recognizes every file that has published
+        // events. Store the first scan even without changes, so that a restart knows that the input isn't
+        // new.
         if scan.matches.has_changed || self.is_first {
             self.store_scanned(&mut scan.known)?;
         }
@@ -331,8 +351,8 @@ impl Follower {
         }
     }
 
-    /// Closes the files that were followed `before` the scan, and are now gone, in another inode or
-    /// rewritten. Warns of those that were truncated.
+    /// Closes each file that was followed `before` the scan, if it is now gone, has moved to another inode,
+    /// or must be read from its start again. Warns of the files that were truncated.
     fn close_changed_files(&mut self, before: &mut AllKnown, scan: &Scan) -> Result<(), Stop> {
         let existing_inodes = LazyCell::new(|| listed_inodes(scan));
         for at in 0..self.known.files.len() {
@@ -370,13 +390,15 @@ impl Follower {
         Ok(())
     }
 
-    /// Publishes an unterminated last line of the gone file at `at`, if its tail has reached the end. Nothing
-    /// more can follow, so that line is complete. An error only causes a warning, since no retry is possible.
+    /// Publishes the last line of the gone file `known.files[at]`, if that line has no line break and `tail`
+    /// has read the whole file. Nothing more can follow, so the line is complete. An error only causes a
+    /// warning, since no retry is possible.
     fn publish_last_line(&mut self, at: usize, mut tail: Tail) -> Result<(), Stop> {
         let known = &mut self.known.files[at];
         if tail.offset != known.length() {
             return Ok(());
         }
+        // Make the decoder treat its buffered bytes as a complete line.
         tail.reading.decoder.flush();
         match tail.publish(known, &mut self.feed) {
             Err(Stop::Asked) => return Err(Stop::Asked),
@@ -402,14 +424,15 @@ impl Follower {
         }
     }
 
-    /// Keeps in `unseen` only the missing files that may still reappear.
+    /// Updates `unseen`, the files that no scan of this run has found. Only those that are still missing and
+    /// may reappear stay in it.
     fn prune_unseen(&mut self) {
         let may_reappear = |file: &mut Known| file.missing_since.is_some() && !file.is_gone;
         self.unseen.retain(|number| self.known.get(*number).is_some_and(may_reappear));
     }
 
-    /// Keeps in `inherited` only the files that the scan hasn't found, and whose name no other file has
-    /// taken.
+    /// Updates `inherited`, the files that a former leader may have read and that this server still expects.
+    /// A file is no longer expected once the scan has found it, or another file has taken its name.
     fn prune_inherited(&mut self, scan: &Scan) {
         if self.inherited.is_empty() {
             return;
@@ -426,6 +449,7 @@ impl Follower {
     }
 }
 
+/// Whether the input reads this file. A file is left out if it predates the input, or is a copy of another.
 fn is_followed(file: &Known) -> bool {
     !file.is_gone && !file.is_left_out
 }
