@@ -43,6 +43,8 @@ pub(crate) struct Address<'a> {
 /// Unlike a URL parser, this allows `/`, `#` and `@` in passwords. Otherwise part of such a password would be
 /// parsed as the host name and leak into error messages.
 pub(crate) fn split(address: &str) -> Address<'_> {
+    // Only letters count as a scheme, because `://` may also be part of a password, as in
+    // `me:se://cret@host`.
     let scheme_length = match address.split_once("://") {
         Some((name, _)) if name.bytes().all(|byte| byte.is_ascii_alphabetic()) => name.len() + "://".len(),
         _ => 0,

@@ -1,12 +1,17 @@
 //! Reads the events of the leader's stream, and what its consumers have done with them.
 //!
 //! A source is a named consumer, so retention keeps the events that aren't replicated yet. Its position moves
-//! only with [`Source::confirm`]. If the stream commits after it, that call is what acknowledges the events.
+//! only with [`Source::confirm`]. If the stream's option `commit_after` names the source, that call is also
+//! what commits and acknowledges the events.
 //!
 //! A replica that catches up needs more than events: the progress and the saved states of the consumers, the
 //! dead letters, and the timers whose events retention has removed. The source remembers what it has told of
 //! each consumer, so that it returns only changes. That memory isn't stored. A new source tells everything
 //! again unless its user says what the replicas have, which is safe, because applying it twice does no harm.
+//!
+//! A consumer's *progress* is its position and its *outcomes*, which say which events it has rejected or
+//! dead-lettered. Its *state* is its snapshot. Notes and groups are also stored as named consumers with a
+//! state.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -32,6 +37,7 @@ const STORE_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub struct Source {
     consumer: Consumer,
+    /// When the position was last stored.
     stored: Instant,
     /// For each other consumer, the position that was returned last.
     told: HashMap<String, Sequence>,
@@ -68,6 +74,7 @@ impl Source {
     /// Fails like [`Stream::named`].
     pub fn new(stream: &Stream, name: &str) -> Result<Self, Error> {
         let mut consumer = stream.named(name, Start::First)?;
+        // Reading an event must not move the position, because the event isn't replicated yet.
         consumer.confirm_by_hand();
         Ok(Self {
             consumer,
@@ -234,6 +241,7 @@ impl Source {
             // The stream commits only the events that this source has confirmed.
             self.commit_below(named, next)?;
         } else if named.position() != Some(next) {
+            // Commits don't wait for this source, so only move its position, and wake whoever waits for that.
             named.move_to(next);
             self.consumer.core.has_moved(named, next);
         }
@@ -247,8 +255,9 @@ impl Source {
     /// Moves `confirmer`, the consumer that commits wait for, to `next`. That commits the events below it.
     fn commit_below(&self, confirmer: &Arc<Named>, next: Sequence) -> Result<(), Error> {
         let core = &self.consumer.core;
-        // The position alone doesn't show that nothing is left to do: a new source begins at the oldest
-        // retained event, without having committed the events before it.
+        // Return if the events are committed and the position is there already. Both must be checked: a new
+        // source's position begins at the oldest retained event, but the source hasn't committed the events
+        // before that one.
         if core.signal.committed() >= next && confirmer.position() == Some(next) {
             return Ok(());
         }
@@ -285,6 +294,8 @@ impl Source {
             let Some(from) = self.start_of_new_progress(&named, limit) else { continue };
             // The replicas now learn of this consumer, so `removed_consumers` must report its removal.
             self.known.entry(named.name.clone()).or_insert_with(|| Arc::downgrade(&named));
+            // `end` is the consumer's position, unless `limit` or `most` ends the report earlier. The next
+            // report continues there.
             let Some((outcomes, end)) = named.export(from, limit, most) else { continue };
             self.told.insert(named.name.clone(), end);
             changes.push(Progress { consumer: named.name.clone(), from, position: end, outcomes });
@@ -302,7 +313,7 @@ impl Source {
             None => Some(end.min(0)),
             // The consumer has advanced.
             Some(told) if end > told => Some(told),
-            // The consumer was rewound.
+            // The consumer was rewound. Report an empty range at `end`, which moves the replicas back.
             Some(told) if position < told => Some(end),
             Some(_) => None,
         }
@@ -341,7 +352,8 @@ impl Source {
         for name in &removed {
             self.forget_told(name);
         }
-        // Also forget the notes that were removed. The loop above misses them, because `known` has no notes.
+        // Also forget the saves of removed notes, whose `Weak` is dead. The loop above misses them, because
+        // `known` has no notes.
         self.told_states.retain(|_, save| save.named.strong_count() > 0);
         removed
     }
@@ -387,8 +399,9 @@ impl Source {
     /// # Errors
     /// Fails like [`Consumer::load_snapshot`].
     pub fn new_states(&mut self) -> Result<Vec<SavedState>, Error> {
-        // A group saves its full state, and then its changes in a note that is listed after the group. Read
-        // backwards: otherwise a save between the two reads could pair new changes with an older state.
+        // A group saves its full state, and then its changes in a note that is listed after the group. Go
+        // through the list backwards, so that the changes are read first. Otherwise a save between the two
+        // reads could pair new changes with an older state.
         let backwards = self.consumer.core.consumers.all().into_iter().rev();
         let mut states = self.read_new_states(backwards)?;
         // A replica must get the full state before the changes that build on it.
@@ -412,7 +425,8 @@ impl Source {
                 self.known.entry(named.name.clone()).or_insert_with(|| Arc::downgrade(&named));
             }
         }
-        // Mark them only now, because after an error the caller gets none of them.
+        // Mark the states as told only after all reads have succeeded, because after an error the caller gets
+        // none of the states.
         self.told_states.extend(saves);
         Ok(states)
     }
@@ -477,7 +491,7 @@ fn read_units(
             consumer.load()?;
             continue;
         };
-        // The first unit is read even if it is larger than `most`.
+        // The first unit is read even if it is larger than `most`, or the reader could never get past it.
         let is_after_first_unit = unit_start > into.first();
         if is_after_first_unit && into.size() + event.len() > most {
             // Leave this whole unit to the next read.

@@ -53,6 +53,8 @@ impl DataDirectory {
     pub fn restore(&self, pipeline: &str, records: &mut dyn Read) -> Result<Definition, Error> {
         let failed = |error| Error::Data { path: self.path.clone(), error };
         let refused = |refusal: Refusal| failed(io::Error::other(refusal.into_text()));
+        // The unpacker writes to a temporary directory, and removes it if a step fails. The pipeline exists
+        // only once `move_into_place` has renamed that directory.
         let mut unpacker = Unpacker::new(&self.path, pipeline);
         let mut record = Vec::new();
         while Record::read(records, &mut record).map_err(failed)? {

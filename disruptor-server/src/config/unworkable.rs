@@ -10,8 +10,9 @@ use super::Config;
 /// An address on which the server listens for TCP.
 struct Listener {
     address: SocketAddr,
-    /// Where the configuration has it.
+    /// The JSON pointer to the setting that has the address, such as `/server/bind`.
     pointer: String,
+    /// What listens there, in words for an error message, such as "the API".
     user: String,
 }
 
@@ -58,6 +59,8 @@ impl Config {
         problems
     }
 
+    /// Returns the TCP listeners of the API, the cluster and the inputs. Omits those with a host name or port
+    /// 0, whose addresses are known only at run time.
     fn listeners(&self, api_address: &str) -> Vec<Listener> {
         let mut all = Vec::new();
         all.extend(Listener::parse(api_address, "/server/bind".to_owned(), "the API".to_owned()));

@@ -50,7 +50,8 @@ trait Kind {
 
 /// Returns the kind of an input. This is the only match on [`InputDefinition`].
 fn kind(input: &InputDefinition) -> &dyn Kind {
-    // The lint fails if this match omits a variant.
+    // `InputDefinition` is non-exhaustive, so the match needs a `_` arm. The lint fails if that arm covers an
+    // existing variant.
     #[deny(clippy::wildcard_enum_match_arm)]
     match input {
         InputDefinition::Tcp(input) => input,
@@ -90,7 +91,8 @@ pub(crate) fn check(input: &InputDefinition, name: &str, sources: &Sources) -> V
     problems
 }
 
-/// Runs an input on its thread. A panic becomes the input's failure, or it would seem to be running still.
+/// Runs an input on the current thread, and then marks it as finished. A panic is recorded as the input's
+/// failure. Otherwise the status would still show the input as running.
 fn run_to_end(run: impl FnOnce(), progress: &Progress) {
     if let Err(panic) = catch_unwind(AssertUnwindSafe(run)) {
         let text = panic.downcast_ref::<&str>().copied();
@@ -137,6 +139,8 @@ impl Inputs {
         self.running.get_or_init(|| self.definitions.iter().map(start).collect());
     }
 
+    /// Starts an input on a new thread. Returns its `Progress`, through which other threads read its status
+    /// and stop it. If the thread can't start, the status shows that failure.
     fn start_one(&self, name: &str, input: &InputDefinition, stream: &Stream) -> Arc<Progress> {
         let Self { directory, is_replicated, sources, .. } = self;
         let progress = Arc::new(Progress::default());
@@ -146,6 +150,8 @@ impl Inputs {
         let ended = Arc::clone(&progress);
         let account = stream.memory().clone();
         let started = thread::Builder::new().name(name.to_owned()).spawn(move || {
+            // Make this thread's buffers count against the pipeline's memory account. `ended` is the input's
+            // `Progress`, so that a wait for memory ends when the input is stopped.
             memory::enter(account, Arc::clone(&ended));
             run_to_end(run, &ended);
         });
@@ -156,6 +162,7 @@ impl Inputs {
         progress
     }
 
+    /// Returns the inputs that were started, including those that have finished. Returns none before `start`.
     fn running(&self) -> impl Iterator<Item = Running<'_>> {
         let pairs = self.definitions.iter().zip(self.running.get().into_iter().flatten());
         pairs.map(|((name, definition), progress)| Running { name, definition, progress })

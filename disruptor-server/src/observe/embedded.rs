@@ -1,4 +1,8 @@
 //! The engines and `disruptor!` pipelines of the program that embeds the server.
+//!
+//! An *engine* runs agents, and a *monitor* is a handle that observes a `disruptor!` pipeline. Both are
+//! *sources*: the server takes a `Sample` of each for its status, metrics and alerts. A *reading* is the
+//! numbers of one stage that the alert rules judge.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -87,6 +91,7 @@ impl Embedded {
 
     /// Restarts the named agent in the first engine that has such an agent.
     pub(crate) fn restart(&self, agent: &str) -> Result<(), ControlError> {
+        // The names of all engines' agents, which the error lists if no engine has `agent`.
         let mut all = Vec::new();
         for (_, engine) in &self.engines {
             match engine.restart(agent) {
@@ -110,12 +115,14 @@ impl<M: MessageType> Agents for Engine<M> {
     }
 
     fn restart(&self, agent: &str) -> Result<(), ControlError> {
+        // `Reload` recreates the agent, and keeps its state.
         self.control(agent, Control::Reload).map(drop)
     }
 }
 
 impl<M: MessageType> Source for Engine<M> {
     fn sample(&self, name: &str) -> Sample {
+        // For each agent: its status, its reading, and the names of its upstream agents (`after`).
         let agents = self.readings();
         let mut sample = Sample::default();
         let has_stopped_cleanly = |(agent, reading, _): &(AgentStatus, Reading, _)| {
@@ -125,6 +132,7 @@ impl<M: MessageType> Source for Engine<M> {
         let problem = self.stream().and_then(|stream| stream.unavailable());
         sample.status = status(name, SourceKind::Agents, self.published().unsigned_abs(), problem, has_ended);
         sample.limits = self.alert_limits();
+        // The metrics show the counts by outcome only for a durable engine, which is one with a stream.
         sample.has_counts = self.stream().is_some();
         for (agent, reading, after) in agents {
             let Counts { passed, filtered, rejected, dead, expired, uncounted, .. } = agent.counts;
@@ -178,8 +186,8 @@ impl Source for Monitor {
 
 /// Returns the names of the stages that `stage` waits for, according to the rows of a topology.
 fn upstream_names(rows: &[StageRow], stage: &str) -> Vec<String> {
-    // Find the stage by name rather than by index. A pipeline that was built at run time may have changed
-    // between reading its topology and reading its snapshot.
+    // Find the stage's row by name rather than by index. The caller reads the snapshot and the topology
+    // separately, and a pipeline that was built at run time may have changed in between.
     let upstream_indexes = rows.iter().filter(|row| row.name == stage).flat_map(|row| row.after);
     upstream_indexes.map(|index| rows[*index].name.to_owned()).collect()
 }
@@ -191,7 +199,8 @@ fn stage_reading(stage: &StageSnapshot, after: &[String], all: &[StageSnapshot])
     Reading {
         position: stage.cursor.unsigned_abs(),
         lag: stage.backlog as u64,
-        // The part of the backlog that the upstream stages have already handled.
+        // The events that the stage could handle now: its backlog, without the events that the slowest
+        // upstream stage hasn't handled yet.
         waiting: stage.backlog.saturating_sub(upstream_backlog) as u64,
         errors: stage.counters.faults,
         // Like a paused stage, a stage that has ended must not count as stuck.

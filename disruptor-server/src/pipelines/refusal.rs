@@ -49,6 +49,7 @@ impl Refusal {
 }
 
 impl From<Vec<Problem>> for Refusal {
+    /// Blames the definition, unless the only problem is one of the disk or a limit of the OS.
     fn from(mut problems: Vec<Problem>) -> Self {
         let [only] = &problems[..] else { return Self::Wrong(problems) };
         match only.cause {

@@ -1,4 +1,7 @@
 //! Describes one service as OpenAPI 3.1.
+//!
+//! A type is *read* if the service deserializes it from clients, and *written* if the service serializes it
+//! for them. serde's attributes can give one type different schemas in the two directions.
 
 use disruptor_service::__private::SchemaFn;
 use schemars::SchemaGenerator;
@@ -31,10 +34,13 @@ pub(super) struct QuerySchemas {
 }
 
 impl Published {
+    /// Returns the service's OpenAPI document.
     pub(crate) fn openapi(&self, service: &str, version: u32) -> Value {
         let settings =
             |path: &'static str| SchemaSettings::draft2020_12().with(|it| it.definitions_path = path.into());
         // These collect the types that the service reads from clients, and those that it writes to them.
+        // References to written types get the temporary prefix `WRITTEN`, because a type that is both read
+        // and written may need a second name. `with_definitions` decides that, and replaces the prefix.
         let mut read = settings(SCHEMAS).into_generator();
         let mut written = settings(WRITTEN).for_serialize().into_generator();
         let paths = self.paths(service, &mut read, &mut written);
@@ -54,13 +60,15 @@ impl Published {
         document
     }
 
-    /// Describes the route of calls, and that of each query.
+    /// Describes the route of calls, and that of each query. The types to which they refer are added to the
+    /// generators: requests to `read`, and responses to `written`.
     fn paths(
         &self,
         service: &str,
         read: &mut SchemaGenerator,
         written: &mut SchemaGenerator,
     ) -> Map<String, Value> {
+        // A type without a schema gets `{}`, which accepts any JSON.
         let schema = |of: Option<SchemaFn>, generator: &mut SchemaGenerator| {
             of.map_or(json!({}), |of| of(generator).to_value())
         };
@@ -116,6 +124,7 @@ fn with_definitions(mut document: Value, read: &Map<String, Value>, written: &Ma
         |name: &str| if read.contains_key(name) { format!("{name}{suffix}") } else { name.to_owned() };
     let schemas = document["components"]["schemas"].as_object_mut().expect("it is an object");
     schemas.extend(written.iter().map(|(name, schema)| (written_name(name), schema.clone())));
+    // Without a suffix, this overwrites the written schemas of the same names, which are equal.
     schemas.extend(read.clone());
     schemas.insert("ServiceProblem".to_owned(), problem());
     published_form(document, &written_name)
@@ -132,8 +141,9 @@ fn is_any_written_differently(read: &Map<String, Value>, written: &Map<String, V
     })
 }
 
-/// Rewrites all maps and references in `value` to the form that clients get. `written_name` returns the final
-/// name of a type that the service writes.
+/// Rewrites the schemas in `value` to the form that clients get. Map types use `propertyNames` instead of
+/// `patternProperties`, and references to written types point to their final names, which `written_name`
+/// returns.
 fn published_form(mut value: Value, written_name: &dyn Fn(&str) -> String) -> Value {
     change_recursively(&mut value, &|part: &mut Value| {
         replace_pattern_properties(part);
@@ -161,9 +171,10 @@ fn replace_written_reference(value: &mut Value, written_name: &dyn Fn(&str) -> S
 }
 
 /// Rewrites a map's schema from `patternProperties` to `propertyNames`, and leaves any other value alone.
-/// Generators ignore `patternProperties`, and would read a map with integer keys as empty.
+/// Client generators ignore `patternProperties`, and would read a map with integer keys as empty.
 fn replace_pattern_properties(schema: &mut Value) {
     let Some(patterns) = schema.get("patternProperties").and_then(Value::as_object) else { return };
+    // The two forms mean the same only if every key must match a single pattern.
     let has_other_keys = schema["additionalProperties"] != false || schema.get("properties").is_some();
     if patterns.len() != 1 || has_other_keys {
         return;
@@ -190,11 +201,13 @@ fn name_variants(schemas: &mut Map<String, Value>) {
     }
 }
 
-/// Returns the enum's name followed by the variant's name in camel case. Returns `None` if the variant has no
-/// fields, or if the result isn't an identifier.
+/// Returns the enum's name followed by the variant's name in camel case, such as `CommandPlaceBid` for the
+/// variant `place_bid` of `Command`. Returns `None` if the variant has no fields, or if the result isn't an
+/// identifier.
 fn name_of_variant(enum_name: &str, variant: &Value) -> Option<String> {
     let fields = variant["properties"].as_object()?;
-    // serde names a variant by the constant in its tag field, or else by its only key.
+    // The variant's name is the constant in its tag field, as in `{"type": "Bid", ...}`. Without such a
+    // field, the name is the only key, as in `{"Bid": {...}}`.
     let constant = fields.values().find_map(|field| field["const"].as_str());
     let tag = constant.or(fields.keys().next().map(String::as_str)).unwrap_or_default();
     let mut name = enum_name.to_owned();
@@ -210,6 +223,7 @@ fn parameter(name: &str, location: &str, kind: &str, description: &str) -> Value
     json!({"name": name, "in": location, "description": description, "schema": {"type": kind}})
 }
 
+/// Describes the POST route of the call or of a query. `id` is `call`, `query` or `query_NAME`.
 fn operation(id: &str, parameters: Value, body: Value, reply: Value) -> Value {
     let properties = json!({"sequence": {"type": "integer", "format": "int64"}, "reply": reply});
     let response = json!({"type": "object", "required": ["sequence", "reply"], "properties": properties});
@@ -231,6 +245,7 @@ fn operation(id: &str, parameters: Value, body: Value, reply: Value) -> Value {
     json!({"post": operation})
 }
 
+/// Returns the schema of an error response.
 fn problem() -> Value {
     let text = json!({"type": "string"});
     json!({

@@ -1,4 +1,8 @@
 //! Applies the filters and maps of a pipeline to an event.
+//!
+//! A `View` is a list of filters and maps, such as those upstream of a stage or a reader. A *grant* is the
+//! memory that a filter or map may use in one attempt. If it needs more, the event is run again with a larger
+//! grant. Large grants are reserved from the server's memory budget, and may have to wait for room.
 
 use std::mem;
 use std::sync::Arc;
@@ -187,6 +191,7 @@ impl View {
             if let Some(passage) = self.try_pass(event) {
                 return passage;
             }
+            // The budget has no room for the filters. Block until it has, or until the view is stopped.
             if !self.reserve() {
                 return Passage::Interrupted;
             }
@@ -196,11 +201,13 @@ impl View {
     /// Like [`pass`](Self::pass), but returns `None` instead of waiting for memory. The caller then reserves
     /// the memory, and tries the same event again.
     pub(crate) fn try_pass(&mut self, event: &Event<'_>) -> Option<Passage> {
+        // A filter's limits grow with the size of the event as it was published, before any map changed it.
         self.allowance.event_bytes = self.published_bytes.unwrap_or(event.payload().len());
-        // A retry continues with the memory that it waited for. A first try scales the memory with the event,
-        // because a large event usually needs more.
+        // If the caller has waited for memory, continue with that grant. Otherwise begin with a multiple of
+        // the event's size, because a large event usually needs more.
         let mut wanted = self.wanted_bytes.take().unwrap_or(event.payload().len() * GRANT_FACTOR);
         loop {
+            // If the budget has no room, this stores the grant in `wanted_bytes`, and returns to the caller.
             let grant = self.try_grant(wanted)?;
             match self.apply_with_grant(event, grant) {
                 // A filter has run out of memory, and may still get more.
@@ -231,8 +238,10 @@ impl View {
     /// Runs an event through all stages once with a grant of this many bytes, and then gives the reserved
     /// memory back.
     fn apply_with_grant(&mut self, event: &Event<'_>, grant: usize) -> Passage {
+        // A filter may always use this much without a reservation.
         self.allowance.granted_bytes = grant.max(UNRESERVED_BYTES);
         let passage = self.apply(event);
+        // The maps' output is read only if the event has passed. Otherwise, don't keep large buffers for it.
         if passage != Passage::Passed {
             self.free_large_result();
         }
@@ -243,7 +252,7 @@ impl View {
     /// Returns the most memory that a filter may get for the current event: the filter's own limit, which
     /// grows with the event's size, up to a cap that depends on the server's budget.
     fn max_grant(&self) -> usize {
-        // The share of the filters is a quarter of the budget.
+        // The filters' share is a quarter of the budget, so twice that share is half of it.
         let half_of_budget = self.memory.account().share(Use::Filters).saturating_mul(2);
         let usual_limit = Allowance::new(USUAL_EVENT_BYTES).max_memory_bytes();
         // However small the budget is, an event of the usual size gets its full limit.
@@ -271,8 +280,9 @@ impl View {
     /// Runs the consumer's current event through all stages without blocking the task's thread for long.
     /// Dropping the future stops the evaluation. Returns `None` if the event can't be read.
     pub(crate) async fn pass_async(mut self, mut consumer: Consumer) -> Option<(Self, Passage)> {
-        // Most filters finish before they first check whether to stop. So try them on this thread, with a
-        // check that always says yes.
+        // A filter calls the stop check only after it has run for a while, and most finish before that. So
+        // try them on this thread, with a check that always says "stop". A slow filter then ends early, with
+        // `Interrupted`.
         self.stop_when(Arc::new(|| true));
         let first_try = self.try_pass(&consumer.current().ok()?);
         // From here on, the filters stop only if this future is dropped.
@@ -282,8 +292,8 @@ impl View {
         }
         // The filters take long, or must wait for memory. Rerun them on a blocking thread.
         loop {
-            // Reserve memory before starting the thread, so that the budget also limits the number of these
-            // threads.
+            // Reserve memory before starting the thread, even if the filters are only slow and have asked for
+            // none. The budget then also limits the number of these threads.
             self.wanted_bytes.get_or_insert(UNRESERVED_BYTES * GRANT_FACTOR);
             self.reserve_async().await;
             let (passage, returned_view, returned_consumer) = unblock(move || {
@@ -299,7 +309,7 @@ impl View {
         }
     }
 
-    /// Replaces the stop check with one that stops the view once the result is dropped.
+    /// Replaces the stop check with one that stops the view once the returned guard is dropped.
     fn stop_on_drop(&mut self) -> StopOnDrop {
         let stop = StopOnDrop(Arc::default());
         let is_dropped = Arc::clone(&stop.0);
@@ -310,8 +320,8 @@ impl View {
 
     /// Runs an event through all stages once, within the memory that is granted now.
     fn apply(&mut self, event: &Event<'_>) -> Passage {
-        // Each filter or map parses the JSON text that the previous map produced. The stages' own threads do
-        // the same, so the results are identical.
+        // Each filter or map parses the JSON text that the previous map produced. Each stage also goes
+        // through that text when it runs on its own thread in the pipeline, so the results are identical.
         let mut is_mapped = false;
         for (index, stage) in self.stages.iter().enumerate() {
             let data = if is_mapped { self.data.as_bytes() } else { event.payload() };
@@ -324,6 +334,7 @@ impl View {
             };
             match passes {
                 Ok(true) if stage.is_map => {
+                    // The map has written its output to `spare`. Make that the input of the next stage.
                     mem::swap(&mut self.data, &mut self.spare);
                     is_mapped = true;
                 }

@@ -1,4 +1,7 @@
 //! Finds each target among a program's services.
+//!
+//! A *target* is a service to which a declaration sends messages. A *courier* carries a sender's messages to
+//! the target's leader, as encoded requests.
 
 use std::sync::{Arc, Weak};
 
@@ -31,7 +34,8 @@ pub(crate) fn is_same_name(target: &str, service: &str) -> bool {
 }
 
 /// Returns the index in `services` of the service that `target` names. Fails if there is no such service, or
-/// if its input isn't the type that `sender` sends to it.
+/// if its input isn't the type that `sender` sends to it. `input_of` returns the input type of the service
+/// with a given index.
 pub(crate) fn resolve(
     sender: &str,
     target: &Target,
@@ -50,7 +54,8 @@ pub(crate) fn resolve(
     ))
 }
 
-/// Returns the index of the service that a declaration means.
+/// Returns the index of the service that `target` names. A service with exactly that name goes first, and
+/// then one whose name has `-` for `_`. The error is a sentence without its subject, which the caller adds.
 fn find_target(services: &[&str], target: &str) -> Result<usize, String> {
     let exact = services.iter().position(|name| *name == target);
     let found = exact.or_else(|| services.iter().position(|name| is_same_name(target, name)));
@@ -68,8 +73,9 @@ pub(crate) struct Route {
 }
 
 impl Route {
-    /// Brings an encoded request to the target, and returns the encoded answer. It goes through the relay, if
-    /// there is one and the target's replica in this process doesn't lead.
+    /// Brings an encoded request to the target, and returns the encoded answer. If the target's replica in
+    /// this process doesn't lead and there is a relay, the relay takes the request to the leader in another
+    /// process.
     pub(crate) fn deliver(&self, target: &str, request: &[u8]) -> Result<Vec<u8>, String> {
         let names: Vec<_> = self.members.iter().map(|member| member.name.as_str()).collect();
         // This build's targets were checked when the services were connected. So an unknown target can only

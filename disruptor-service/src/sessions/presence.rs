@@ -1,4 +1,8 @@
 //! The leader's decisions: who may attach to a session, and which sessions must close. It does no I/O.
+//!
+//! A session without a connection expires after a *grace period*. Closing takes two steps: `condemn` marks
+//! the session as closing, and the session is closed once an entry in the log says so. A session's *backlog*
+//! is the messages that its client hasn't acknowledged.
 
 use super::leader::{Leader, Presence};
 use super::table::{Record, Sessions};
@@ -49,7 +53,8 @@ pub(super) enum Verdict {
 impl Record {
     /// Describes the end of this session to a client that has received this many messages.
     pub(super) fn ending(&self, reason: CloseReason, received: u64) -> Ending {
-        // With `Lost`, the client may have messages that this log lacks, so the counts can't be compared.
+        // `Lost` means that the client may have received messages that this log lacks. Its count then can't
+        // be compared with the number of sent messages.
         let missed = if reason == CloseReason::Lost { None } else { self.sent.checked_sub(received) };
         Ending { reason: Some(reason), missed }
     }
@@ -60,7 +65,8 @@ impl Record {
         self.time_of_last(resume.received) == Some(resume.time)
     }
 
-    /// Returns the time of the last of the session's first `count` messages, if the record has it.
+    /// Returns the time of the session's message number `count - 1`, which is the last one that a client with
+    /// `count` messages has received. Returns `None` if the record doesn't have that time.
     fn time_of_last(&self, count: u64) -> Option<u64> {
         // Acknowledged messages are dropped, and only the time of the last one is kept.
         if count == self.acknowledged {
@@ -83,6 +89,7 @@ impl Sessions {
 
     /// Returns the limit that another session of this caller would exceed.
     pub(crate) fn exceeded_limit(&self, caller: Option<&Caller>) -> Option<usize> {
+        // Only end users have a limit of their own. `own` is the number of this user's sessions.
         let own = caller.filter(|caller| caller.is_user()).and_then(|caller| self.by_caller.get(caller));
         if own.is_some_and(|own| *own >= MAX_USER_SESSIONS) {
             Some(MAX_USER_SESSIONS)
@@ -102,6 +109,7 @@ impl Sessions {
             Err(_) => return Verdict::Missing,
         };
         let record = &self.records[&session];
+        // For an open session, `Unknown` means that this replica doesn't lead, so it can't attach a client.
         if matches!(record.presence, Presence::Closing(_) | Presence::Unknown) {
             return Verdict::Closing;
         }
@@ -145,12 +153,13 @@ impl Sessions {
         Some((session, connection))
     }
 
-    /// Moves the ends of all grace periods, for time in which no client could connect.
+    /// Moves the ends of all grace periods by `nanos`, to make up for time in which no client could connect.
+    /// `nanos` is negative if the clock was set back.
     pub(crate) fn postpone(&mut self, nanos: i64) {
         let Some(leader) = &self.leader else { return };
         let deadlines = leader.deadlines.clone();
         for (deadline, session) in deadlines {
-            // The other sessions with a deadline are closing, and stay due at once.
+            // Closing sessions are in `deadlines` too, with the deadline 0. They stay due at once.
             let is_in_grace_period = self.records[&session].presence == Presence::Absent(deadline);
             if is_in_grace_period {
                 self.set_presence(session, Presence::Absent(deadline.saturating_add_signed(nanos)));
@@ -171,7 +180,8 @@ impl Sessions {
         self.records.get_mut(&session).filter(|record| record.presence == Presence::Connected(connection))
     }
 
-    /// Drops the messages below this number, and notes that the standbys must learn of it.
+    /// Drops the messages below this number, which the client has acknowledged. If there were any, marks the
+    /// session for `take_received`, through which the acknowledgement reaches the log and the standbys.
     pub(super) fn acknowledge(&mut self, session: Session, below: u64) {
         if self.trim(session, below)
             && let Some(leader) = &mut self.leader
@@ -184,11 +194,12 @@ impl Sessions {
     /// `None` if no session has a deadline, or if this replica doesn't lead.
     pub(crate) fn next_deadline(&self) -> Option<u64> {
         let first = self.leader.as_ref()?.deadlines.first().map(|(deadline, _)| *deadline);
+        // If the backlogs are too large in total, `due` must run at once, to close the largest.
         if self.bytes > MAX_TOTAL_BYTES { Some(0) } else { first }
     }
 
     /// Marks the sessions that are due as closing, and returns the entries that close them, each with the
-    /// session's caller. A session stays due until its entry is applied.
+    /// session's caller. A session stays due until its entry is applied, so a lost entry is written again.
     pub(crate) fn due(&mut self, now: u64, max_entries: usize) -> Vec<(SessionEntry, Option<Caller>)> {
         if self.bytes > MAX_TOTAL_BYTES {
             // This makes the sessions with the largest backlogs due at once.

@@ -272,8 +272,10 @@ impl<D: Declaration> Simulation<D> {
             self.run_and_shrink(seed, &case, &mut report)?;
             last = Some((seed, case));
         }
-        // Only the last case gets the slow checks. Other faults are found before, and are faster to shrink.
+        // Only the last case gets the slow checks, for the real clock and for state in a `static`. They come
+        // last, because other faults are faster to shrink without them.
         if let Some((seed, case)) = last {
+            // This runs the case a second time. Its other counts are in `report` already.
             report.processes = self.run_with_slow_checks(seed, case)?.processes;
         }
         Ok(report)
@@ -282,6 +284,7 @@ impl<D: Declaration> Simulation<D> {
     /// Runs a case again with the slow checks at its end. Does nothing if none of them is enabled.
     fn run_with_slow_checks(&self, seed: u64, Case(mut steps): Case) -> Result<Report, Counterexample> {
         if self.checks_clock {
+            // `Clock` replays the log at several dates, and `Pause` replays it a real second later.
             steps.extend([Step::Clock, Step::Pause]);
         }
         if self.second_process.get().is_some() {
@@ -289,12 +292,15 @@ impl<D: Declaration> Simulation<D> {
         }
         let case = Case(steps);
         let mut report = Report::default();
+        // `pauses` is true if the case has any of the three slow steps above.
         if case.pauses() {
             self.run_and_shrink(seed, &case, &mut report)?;
         }
         Ok(report)
     }
 
+    /// Generates the case for a seed. With several services, each generates its own steps. These are then
+    /// mixed, along with steps that deliver, lose or delay the messages between the services.
     fn generate_case(&mut self, seed: u64) -> Result<Case, Counterexample> {
         let mut random = Random::new(seed);
         let steps = self.steps;
@@ -315,10 +321,13 @@ impl<D: Declaration> Simulation<D> {
         members
     }
 
+    /// Runs a case once on all services. The check that an encoded value reads back the same then covers all
+    /// types, even those that have opted out of it.
     fn run_case(&self, case: &Case, report: &mut Report) -> Result<(), Counterexample> {
         checking_all_types(|| Network::run(&self.members(), &self.settled, case, report))
     }
 
+    /// Runs a case. If it fails, cuts it down to a shorter case that still fails, and returns that one.
     fn run_and_shrink(&self, seed: u64, case: &Case, report: &mut Report) -> Result<(), Counterexample> {
         let Err(found) = self.run_case(case, report) else { return Ok(()) };
         let shrunk = shrink::shrink(&|case, report| self.run_case(case, report), found);
@@ -347,6 +356,9 @@ impl<D: Declaration> Simulation<D> {
         Ok(())
     }
 
+    /// Decides whether this simulation gets a second process, which runs this program again to find state in
+    /// a `static`. In that second process, this call repeats the first one's log and exits, so it never
+    /// returns.
     fn prepare_second_process(&self) {
         self.second_process.set(SecondProcess::for_next_simulation(&self.checks, self.has_second_process));
     }
@@ -367,6 +379,7 @@ impl<D: Declaration> Member for Simulation<D> {
 
     /// Generates this service's own steps: perhaps some upgrades, and then random steps.
     fn generate(&mut self, random: &mut Random, seed: u64, steps: usize) -> Result<Case, Counterexample> {
+        // Create the service's builder only to read its settings. It has a grace period if sessions are on.
         let config = (self.checks.service)().config;
         let has_sessions = config.grace.is_some();
         if has_sessions && self.callers.is_empty() {
@@ -381,7 +394,8 @@ impl<D: Declaration> Member for Simulation<D> {
     }
 }
 
-/// Returns the upgrades with which the case for this seed begins. A simulated log starts at version 1.
+/// Returns the upgrades with which the case for this seed begins. A simulated log starts at version 1 of the
+/// service, and each upgrade raises that version by one.
 fn initial_upgrades(seed: u64, build_version: u32) -> Vec<Step> {
     // Half of the cases begin at version 1, like an old log.
     if !seed.is_multiple_of(2) {

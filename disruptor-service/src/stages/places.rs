@@ -1,4 +1,8 @@
 //! Decides which stages run in this process.
+//!
+//! A service's stages can run in several processes that share the ring. A stage runs in another process if
+//! the program passes `Elsewhere` as its handler, or if `Builder::stages` selects only other stages. That
+//! selection is `Config::only_stages`.
 
 use crate::base::declaration::StageInfo;
 use crate::config::Config;
@@ -25,8 +29,9 @@ impl Places {
         Self { stages, is_shareable }
     }
 
-    /// Returns the stages that this process doesn't run. Stages that share a thread stay together. Fails if
-    /// the configuration selects a stage that doesn't exist, or that can't run here.
+    /// Returns the indexes of the stages that this process doesn't run. If one stage of a thread runs
+    /// elsewhere, all stages of that thread do. Fails if the configuration selects a stage that doesn't
+    /// exist, or that can't run here.
     pub(crate) fn elsewhere(&self, stages: &[StageInfo], config: &Config) -> Result<Vec<usize>, String> {
         for name in config.only_stages.iter().flatten() {
             self.check_selected(name, stages, config)?;
@@ -42,6 +47,7 @@ impl Places {
         };
         let Some(obstacle) = self.find_obstacle(stage, stages, config) else { return Ok(()) };
         let other = stages[obstacle].name;
+        // The stage is selected, so it can be its own obstacle only because this process lacks its handler.
         if other == name {
             return Err(format!("`stages` selects `{name}`, which is `Elsewhere`"));
         }
@@ -56,6 +62,7 @@ impl Places {
         on_thread.find(|other| !self.stages[*other].has_handler || !is_selected(&stages[*other], config))
     }
 
+    /// Fails unless the ring's events can be put in memory that several processes share.
     pub(crate) fn require_shareable(&self) -> Result<(), String> {
         match self.is_shareable {
             Some(true) => Ok(()),

@@ -1,5 +1,17 @@
 //! A standby copies the log into its local stream, and reports to the leader what it has synced to disk.
 //!
+//! The *log* is a stream in JetStream, whose numbered *records* the leader writes. The leader *announces* its
+//! last record in heartbeats (*beats*), and the standby answers with *acks*. A standby is *detached* if the
+//! log doesn't continue its records. It must then *join*, which is to catch up directly from the leader. The
+//! *host* is the application that uses the stream.
+//!
+//! A *term* begins when a leader is elected. It has a random id, and a *ballot* by which terms are ordered.
+//! It is *established* once a majority has accepted it. An *epoch* is a run of records within a term. A
+//! replica's *rank* in elections is the ballot of the last established term that it has caught up with.
+//!
+//! `self.copy` writes to the local stream. Its *checkpoint* has the term, the rank, and how far the replica
+//! is: `log` is the number of its last record, and `next` the sequence after its last event.
+//!
 //! An ack is a promise, so the events and the checkpoint's [`Promises`] are on the disk before it is sent.
 //!
 //! | module | purpose |
@@ -129,6 +141,7 @@ enum AfterRead {
     End(Next),
 }
 
+/// Waits until the leader's `has_exited` changes. Never returns if no leader is watched.
 async fn exit_changed(watch: &mut Option<ExitWatch>) {
     match watch {
         Some(watch) => watch.changed().await,
@@ -176,6 +189,7 @@ impl Node {
             copy,
         };
         let result = standby.run().await;
+        // Store the checkpoint however the run has ended. An error of the run takes precedence.
         let stored = standby.store();
         // When stopping, ignore a failure to store the checkpoint. Otherwise a full disk would prevent the
         // node from stopping.
@@ -191,6 +205,7 @@ impl Standby<'_> {
     /// says which.
     async fn run(&mut self) -> Result<Next, Error> {
         let mut beats = self.node.rpc.subscribe_beats().await?;
+        // Publish how far this replica is, as the response to other replicas' election polls.
         self.node.show(self.copy.checkpoint, self.copy.replica.next_sequence(), !self.is_detached);
         loop {
             self.handle_beats(&mut beats).await;
@@ -202,10 +217,12 @@ impl Standby<'_> {
                 }
             }
             self.watch_leader();
+            // Sync what was read, and acknowledge it to the leader.
             self.settle().await?;
             if self.may_leave() {
                 return Ok(Next::Stop);
             }
+            // If the application has a lasting problem, this error makes the node reopen the stream.
             self.check_host()?;
             if self.decide_to_reopen() {
                 return Ok(Next::Open);
@@ -218,13 +235,15 @@ impl Standby<'_> {
 
     /// Reads the next records or takes a step of catching up, and handles the errors that a standby survives.
     async fn attempt_read(&mut self) -> Result<AfterRead, Error> {
-        // Publish the lag before reading, because it is measured against the last heartbeat. After the read
-        // and its sync, this replica may have reached that heartbeat and show no lag, even with a slow disk.
+        // Publish the status before reading, because the lag is measured against the last heartbeat. After
+        // the read and its sync, this replica may have all the events that this heartbeat announced. It would
+        // then show no lag, even with a slow disk.
         self.publish_status();
         match self.read_next().await {
             Ok(None) => Ok(AfterRead::Report),
             Ok(Some(next)) => Ok(AfterRead::End(next)),
             Err(Error::Log) => {
+                // The log doesn't continue this replica's records, so it must catch up from the leader.
                 self.detach();
                 Ok(AfterRead::Report)
             }
@@ -249,10 +268,12 @@ impl Standby<'_> {
         has_room_again || self.node.healing.is_due_on_standby()
     }
 
-    /// Waits for a command, a heartbeat or the time to take over, and handles it. Returns `Next::Lead` if
-    /// this node has won an election, `Next::Stop` if it must stop, and `None` if it remains a standby.
+    /// Waits for a command, a heartbeat or the time to take over, and handles it. A command may be a request
+    /// to lead, so `ask_to_lead` follows each one. Returns `Next::Lead` if this node has won an election,
+    /// `Next::Stop` if it must stop, and `None` if it remains a standby.
     async fn handle_next(&mut self, beats: &mut Subscriber) -> Result<Option<Next>, Error> {
         let election_time = self.due();
+        // Even if nothing happens, return after this time, so that `run` repeats its checks and the status.
         let next_check = Instant::now() + self.node.lease() / 5;
         tokio::select! {
             // Check commands first, because heartbeats from a busy leader arrive constantly and would starve
@@ -298,6 +319,7 @@ impl Standby<'_> {
     fn watch_leader(&mut self) {
         let leader = self.copy.checkpoint.leader.as_ref().map(|leader| leader.node.as_str());
         let leader = leader.filter(|node| self.copy.is_quorum && *node != self.node.own_name());
+        // Keep the existing watch as long as the leader is the same.
         if self.leader_exit.as_ref().map(|watch| watch.node.as_str()) != leader {
             self.leader_exit = leader.map(|node| self.node.cluster.presence.watch(node));
         }
@@ -308,7 +330,8 @@ impl Standby<'_> {
         self.leader_exit.as_ref().filter(|watch| watch.has_exited()).map(|watch| watch.node.as_str())
     }
 
-    /// Whether this node was told to leave and may stop now: it isn't needed as a voter, or its time is up.
+    /// Whether this node was told to leave the cluster, and may stop now. It waits until the leader has
+    /// removed it from the voters, unless it is the only voter or its deadline has passed.
     fn may_leave(&self) -> bool {
         let Some(deadline) = self.node.leaves_until else { return false };
         !self.may_be_needed_as_voter() || Instant::now() >= deadline
@@ -318,7 +341,8 @@ impl Standby<'_> {
     fn may_be_needed_as_voter(&self) -> bool {
         let voters = self.copy.checkpoint.voters();
         let is_one_of_several = voters.len() > 1 && voters.has_name(self.node.own_name());
-        // An outdated list may omit this node, although this replica or its former disk has a vote.
+        // Don't trust a list of voters that may be outdated. It may omit this node, although the current list
+        // has this replica, or the one that the node had on an earlier disk.
         is_one_of_several || !self.knows_voters
     }
 
@@ -337,8 +361,8 @@ impl Standby<'_> {
     /// Handles all pending heartbeats at once, so that they don't pile up while this replica is reading the
     /// log.
     async fn handle_beats(&mut self, beats: &mut Subscriber) {
-        // tokio would otherwise hand out only 128 at a time. With a slow disk, more than that arrive during
-        // one read, and the lag would be measured against ever older heartbeats.
+        // Without `unconstrained`, tokio would hand out only 128 heartbeats at a time. With a slow disk, more
+        // than that arrive during one read, and the lag would be measured against ever older heartbeats.
         while let Some(Some(beat)) = tokio::task::unconstrained(beats.next()).now_or_never() {
             self.handle_beat(&beat).await;
         }
@@ -348,6 +372,8 @@ impl Standby<'_> {
     /// got, restarts the election timeout, and repeats a pending request for a handover.
     async fn handle_beat(&mut self, message: &async_nats::Message) {
         let Some(Heartbeat { beat, term, divergence }) = self.node.rpc.read_beat(message) else { return };
+        // The leader may report a divergence: two replicas have acknowledged different events. If that is
+        // new, it goes into the checkpoint, which must then be stored.
         self.must_store |= self.copy.checkpoint.remember(divergence.as_ref());
         // Acknowledge every heartbeat, even one from a former leader. The ack tells that node that a later
         // term has begun.
@@ -396,8 +422,8 @@ impl Standby<'_> {
         if !self.is_detached {
             return true;
         }
-        // This replica can't follow the log, and may still have to reject the new leader. Heartbeats
-        // therefore count only once a majority, or this replica, has accepted their term.
+        // A detached replica may still have to reject the new leader, and stand for election itself. So a
+        // heartbeat delays that election only once a majority, or this replica, has accepted its term.
         beat.is_established || beat.term == self.copy.checkpoint.term_id()
     }
 
@@ -411,7 +437,8 @@ impl Standby<'_> {
         self.end = beat.next;
         if !self.is_detached {
             let checkpoint = &self.copy.checkpoint;
-            // In the same log, a leader of a later epoch wouldn't have fewer records than this replica.
+            // A leader *rebuilds* a lost log from its own replica. That may have happened if a leader of a
+            // later epoch has fewer records than this replica, which is impossible within one log.
             let log_may_be_rebuilt = beat.log < checkpoint.log && beat.epoch > checkpoint.epoch();
             self.must_check_log |= log_may_be_rebuilt;
             self.problem = None;
@@ -439,7 +466,7 @@ impl Standby<'_> {
         self.recent = None;
         // Catch up from the leader instead, unless its acknowledged events are known to differ.
         self.joins = self.diverged.is_none();
-        // A win that was read from this log no longer counts.
+        // The log may have named this node as the winner of an election. That no longer counts.
         self.takeover.has_won = false;
     }
 
@@ -502,7 +529,8 @@ impl Standby<'_> {
     /// most ten times in a lease.
     async fn acknowledge(&mut self, can_lead: bool) {
         let checkpoint = &self.copy.checkpoint;
-        // This replica reports its end only if it has caught up with the term, and follows the log.
+        // Report the end of this replica's events only if it has caught up with the term, and follows the
+        // log.
         let reports_end = checkpoint.is_ranked() && !self.is_detached;
         let ack = Ack {
             node: self.node.own_name().to_owned(),
@@ -533,7 +561,8 @@ impl Standby<'_> {
         if self.is_detached {
             return Ok(());
         }
-        // `committed_end` can go back, as in a new term. Events that were `promised` must stay visible.
+        // `committed_end` can go back, as in a new term. `promised` is the end of the events that the local
+        // stream has committed already under `quorum`, and those must stay visible.
         let end = self.committed_end().max(self.copy.promised());
         Ok(self.copy.source.confirm(end)?)
     }
@@ -549,7 +578,8 @@ impl Standby<'_> {
         // Leaders of earlier versions have no term, and announce no commits.
         let Some(term) = &checkpoint.term else { return checkpoint.next };
         if self.forms_majority_with_leader(term) {
-            // The events on this replica are already committed, even if the leader hasn't announced that.
+            // The leader and this replica both have these events, and are a majority. So the events are
+            // committed, even if the leader hasn't announced that.
             return checkpoint.next;
         }
         let announced = self.term_beat().map_or(0, |beat| beat.committed);
@@ -560,6 +590,8 @@ impl Standby<'_> {
     fn forms_majority_with_leader(&self, term: &Term) -> bool {
         let checkpoint = &self.copy.checkpoint;
         let Some(leader) = &checkpoint.leader else { return false };
+        // An `instance` identifies a replica's directory. A node with an emptied disk has a voter's name, but
+        // another instance, and so no vote.
         let both_vote = term.voters.has(&leader.node, Some(leader.instance))
             && term.voters.has(self.node.own_name(), Some(checkpoint.instance));
         let two_suffice = majority(term.voters.len()) <= 2;
@@ -586,6 +618,7 @@ impl Standby<'_> {
         self.node.pause(problem).await
     }
 
+    /// Syncs the events, and then stores the consumers' positions and the checkpoint.
     fn store(&mut self) -> Result<(), Error> {
         // Sync the events first. Otherwise, a crash could lose events that the stored checkpoint covers.
         self.copy.sync()?;
@@ -598,8 +631,8 @@ impl Standby<'_> {
         Ok(())
     }
 
-    /// Returns the first of these problems: the host's, a divergence, the standby's own, and a vote that
-    /// still belongs to this node's former replica.
+    /// Returns the problem that the status shows. It is the first of these: the host's problem, a divergence
+    /// between replicas, the standby's own problem, and that this replica isn't a voter yet.
     fn describe_problem(&self) -> Option<String> {
         let checkpoint = &self.copy.checkpoint;
         if let Some(reason) = self.node.host.problem() {
@@ -611,7 +644,9 @@ impl Standby<'_> {
         if let Some(problem) = &self.problem {
             return Some(problem.clone());
         }
-        // A rolling restart must wait until this replica votes, or it could leave no majority.
+        // `is_lost` means that this node's vote still belongs to its former replica, as after its disk was
+        // emptied. Report that, because a rolling restart must wait until this replica votes. Otherwise
+        // stopping the next node could leave no majority.
         let voters = &checkpoint.term.as_ref()?.voters;
         let awaits_vote = self.copy.is_quorum && voters.is_lost(self.node.own_name(), checkpoint.instance);
         awaits_vote.then(|| "this new replica isn't a voter yet".to_owned())

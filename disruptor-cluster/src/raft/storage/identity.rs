@@ -1,5 +1,9 @@
 //! Tells a data directory from a copy of it. Raft is safe only if a voter never forgets, so a disk that was
-//! restored or cloned must not vote under its old id.
+//! restored or cloned must not vote under its old id. A *disk* is here a node's data directory.
+//!
+//! Each disk has a *stamp*, a counter that advances about once a second. A node sends its stamp in its pings.
+//! When a connection opens, each side sends a *greeting* with its `Lineage`, which has the last stamp of each
+//! recent start (*boot*) of the node.
 //!
 //! | evidence | what the node does |
 //! |---|---|
@@ -67,6 +71,7 @@ impl Lineage {
 
     /// Returns the count for the next stamp, which is one more than the highest count so far.
     fn next_count(&self) -> u64 {
+        // The last boot needn't have the highest count, because its count is 0 while the disk is in doubt.
         self.boots.iter().map(|stamp| stamp.count + 1).max().unwrap_or(1)
     }
 
@@ -83,7 +88,8 @@ impl Lineage {
         self.boots.drain(..self.boots.len().saturating_sub(MAX_BOOTS));
     }
 
-    /// Whether this disk may once have had the stamp that a peer has seen. If not, it is an outdated copy.
+    /// Whether `seen`, a stamp that a peer remembers for this disk's id, may be from this disk's own past. If
+    /// not, the stamp came from another disk with the same id, and this disk is an outdated copy.
     fn includes(&self, seen: Stamp) -> bool {
         self.is_of_current_boot(seen) || self.has_reached(seen) || self.is_too_old_to_tell(seen)
     }
@@ -136,8 +142,8 @@ impl Stored {
         }
         match write_file(path, &next) {
             Ok(()) => Ok(next),
-            // A node with a full disk must start, so that retention can make room. It continues its last
-            // boot, if it has one.
+            // A node with a full disk must start, so that retention can make room. It can't use a boot that
+            // isn't stored, so it continues the last stored one. Without a stored boot, the start fails.
             Err(error) => previous.ok_or(error),
         }
     }
@@ -158,6 +164,7 @@ pub(crate) struct Identity {
     vouchers: Mutex<BTreeSet<DiskId>>,
     /// Whether an operator has said that the absent peers are lost.
     has_lost_peers: Mutex<bool>,
+    /// Wakes `keep_stamping`, so that it writes the file before its interval is over.
     is_urgent: Notify,
     /// When the running write began.
     pub(crate) writing_since: Mutex<Option<Instant>>,
@@ -174,8 +181,8 @@ fn create_private_directory(directory: &Path) -> io::Result<()> {
     if !directory.is_dir() {
         fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
     }
-    // The directory exists now, so this only syncs its name if it is empty. An empty directory is new, or
-    // left from an earlier attempt.
+    // The directory exists now, so this call creates nothing. If the directory is empty, the call syncs its
+    // entry in the parent. An empty directory is new, or left from an earlier attempt.
     files::create_directories(directory)
 }
 
@@ -239,15 +246,18 @@ impl Identity {
     /// Remembers a peer's latest stamp. The first stamp of each boot is written to the disk at once.
     pub(crate) fn note(&self, peer: DiskId, stamp: Stamp) {
         let seen = &mut lock(&self.stored).seen;
+        // Ignore a stamp that is no later than the known one. That includes the count 0 of a disk in doubt.
         if stamp.count <= seen.get(&peer).map_or(0, |seen| seen.count) {
             return;
         }
         let earlier = seen.insert(peer, stamp);
+        // On a new boot, wake `keep_stamping`, which does the write.
         if earlier.is_none_or(|earlier| earlier.boot != stamp.boot) {
             self.is_urgent.notify_one();
         }
     }
 
+    /// Records that this peer has checked this disk's stamps, and found nothing wrong.
     pub(crate) fn add_voucher(&self, peer: DiskId) {
         lock(&self.vouchers).insert(peer);
     }
@@ -257,6 +267,7 @@ impl Identity {
         disk == self.id() || lock(&self.vouchers).contains(&disk)
     }
 
+    /// Whether an operator has said that the absent peers are lost, so that the node needn't wait for them.
     pub(crate) fn has_lost_peers(&self) -> bool {
         *lock(&self.has_lost_peers)
     }
@@ -287,6 +298,7 @@ impl Identity {
             let lineage = Lineage::new();
             tracing::warn!(outdated, disk = lineage.disk, "this disk is a copy, and takes a new id");
             lock(&self.stored).lineage = lineage.clone();
+            // No other disk has the new id, so the directory no longer counts as a copy.
             self.end_doubt();
             self.disk.send_replace(lineage.disk);
         }
@@ -300,8 +312,9 @@ impl Identity {
             let next = self.copy_with_next_stamp();
             let lineage = next.lineage.clone();
             let written = self.write(next, world).await;
-            // Peers may learn only of a stored stamp, so it takes effect only now. If the disk has taken a
-            // new id during the write, the stamp is obsolete.
+            // Use the new stamp only once it is stored. If a peer saw a stamp that a crash then lost, it
+            // would take this disk for an outdated copy. If the disk has taken a new id during the write,
+            // drop the stamp, because it belongs to the old id.
             if written.is_ok() && lineage.disk == self.id() {
                 lock(&self.stored).lineage = lineage;
             }
@@ -317,7 +330,8 @@ impl Identity {
         next
     }
 
-    /// Replaces the file in a blocking job. `writing_since` is set meanwhile.
+    /// Replaces the file in a blocking job. `writing_since` is set meanwhile, so that the replicas can detect
+    /// a stalled disk.
     async fn write(&self, next: Stored, world: &Arc<dyn World>) -> io::Result<()> {
         let path = self.path.clone();
         let job_world = Arc::clone(world);

@@ -43,8 +43,10 @@ impl Os {
     }
 }
 
-/// Connects to whichever of `addresses` accepts first, with TLS if there is any. If the addresses are old
-/// ones, because of a `lookup_error`, a failure to reach them reports that error.
+/// Connects to whichever of `addresses` accepts first, and does the TLS handshake if `tls` is set.
+///
+/// `lookup_error` is set if the name lookup has failed, so that `addresses` come from an earlier lookup. If
+/// none of them accepts, that error is returned instead of the connection's.
 async fn connect_to_any(
     addresses: Vec<SocketAddr>,
     lookup_error: Option<io::Error>,
@@ -77,10 +79,14 @@ impl World for Os {
                     "it isn't on loopback, so set `secrets`",
                 ));
             }
+            // Return the connecting as a second future, so that the caller's timeout for it excludes the
+            // lookup.
             Ok(connect_to_any(found, lookup_error, tls).boxed())
         })
     }
 
+    /// Returns why the peers can't dial this node, if it listens on loopback while a peer is on another
+    /// machine.
     fn obstacle(&self) -> Option<String> {
         let own = self.listener.local_addr().ok()?.ip();
         let has_remote_peer = lock(&self.resolved).values().flatten().any(|it| !it.ip().is_loopback());
@@ -100,6 +106,7 @@ impl World for Os {
             let socket = self.listener.accept().await?.0;
             let tls = self.tls.clone();
             self.has_accepted.store(true, Ordering::Relaxed);
+            // Return the handshake as a second future, so that the next `accept` needn't wait for it.
             let open = async move {
                 socket.set_nodelay(true)?;
                 match tls {

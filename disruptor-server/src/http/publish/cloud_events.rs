@@ -93,6 +93,7 @@ impl<'a> Identity<'a> {
         Some((identity, data))
     }
 
+    /// Returns the identity of a CloudEvent in binary mode, or `None` if a required attribute is missing.
     fn of_attributes(attributes: &'a Attributes) -> Option<Self> {
         Some(Self {
             id: Cow::Borrowed(attributes.get("id")?),
@@ -113,7 +114,8 @@ impl<'a> Identity<'a> {
         check_length("key", final_key.unwrap_or_default())?;
         check_length("kind", final_kind)?;
         let hash = self.digest(final_key, data);
-        // A key or kind from `query` is applied later. Leave it out here, to avoid a copy for each event.
+        // A key or kind from `query` is set on each message after these fields, and overwrites them. So leave
+        // the field empty here, which avoids a copy for each event.
         Ok(CloudFields {
             key: if query.key.is_some() { None } else { own_key.map(str::to_owned) },
             kind: if query.kind.is_some() { String::new() } else { own_kind.to_owned() },
@@ -128,6 +130,7 @@ impl<'a> Identity<'a> {
         let texts = [Some(&*self.source), Some(&*self.id), Some(&*self.kind), self.subject.as_deref(), key];
         let mut hash = Sha256::new();
         for part in texts.map(|text| text.unwrap_or_default().as_bytes()).into_iter().chain([data]) {
+            // The length keeps the parts apart, so that "ab", "c" and "a", "bc" get different hashes.
             hash.update((part.len() as u64).to_le_bytes());
             hash.update(part);
         }
@@ -154,8 +157,9 @@ impl CloudFields {
     }
 }
 
-/// Decodes a header as the HTTP binding specifies: first the quotes of HTTP, then one round of
-/// percent-decoding.
+/// Decodes a header's value as the HTTP binding of CloudEvents specifies. It first removes any enclosing
+/// quotes and the backslash escapes between them, and then percent-decodes once. Returns `None` if the result
+/// isn't UTF-8.
 fn decode_header(value: &[u8]) -> Option<String> {
     let mut unquoted = Vec::new();
     let value = match value {
@@ -178,7 +182,8 @@ fn parse_attributes(headers: &HeaderMap) -> Result<Attributes, ApiError> {
     for (header, value) in headers {
         let header = header.as_str();
         let Some(name) = header.strip_prefix(CLOUD_EVENT_PREFIX) else { continue };
-        // The binding takes `datacontenttype` from Content-Type.
+        // Ignore the header `ce-datacontenttype` if there is a Content-Type. The CloudEvents specification
+        // takes that attribute from Content-Type, which is added below.
         if name == Attributes::CONTENT_TYPE && media.is_some() {
             continue;
         }
@@ -250,6 +255,7 @@ impl Mode {
 /// Returns the data of a CloudEvent in binary mode. The body is always one event, even if it is a JSON array
 /// or empty.
 pub(super) fn binary_data(body: Bytes, media: Media) -> Result<Events, ApiError> {
+    // Only JSON is parsed. Any other body, or a blank one, is stored as it is.
     if media != Media::Json || body.trim_ascii().is_empty() {
         return Ok(Events::one(body));
     }
@@ -264,7 +270,7 @@ pub(super) fn binary_data(body: Bytes, media: Media) -> Result<Events, ApiError>
 fn only_event(text: Bytes) -> Result<Events, ApiError> {
     let not_one_value = || ApiError::bad_request("the data of a CloudEvent must be one JSON value");
     let takes_text = false;
-    // The limit only bounds the memory for a body with many values.
+    // Any count but 1 is an error. This limit only bounds the memory for a body with many values.
     let max_events = 2;
     match Events::find_at_most(text, takes_text, max_events) {
         Ok(events) if events.len() == 1 => Ok(events),
