@@ -79,8 +79,7 @@ impl World for Os {
                     "it isn't on loopback, so set `secrets`",
                 ));
             }
-            // Return the connecting as a second future, so that the caller's timeout for it excludes the
-            // lookup.
+            // Connect in a second future, so that the caller's timeout doesn't cover the lookup.
             Ok(connect_to_any(found, lookup_error, tls).boxed())
         })
     }
