@@ -18,7 +18,8 @@ pub(crate) enum Acceptor {
     Tls(TlsAcceptor),
 }
 
-/// Reads a certificate and its key.
+/// Reads the certificate and the key that `tls` names, and returns an acceptor for HTTPS. Without `tls`,
+/// clients connect with plain HTTP.
 pub(crate) fn acceptor(tls: Option<&Tls>) -> Result<Acceptor, Error> {
     let Some(tls) = tls else { return Ok(Acceptor::Plain) };
     let failed = |path: &std::path::Path, error: &dyn std::fmt::Display| Error::Tls {

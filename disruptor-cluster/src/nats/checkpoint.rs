@@ -1,4 +1,9 @@
 //! How the records of the log, and the terms of its leaders, change a [`NatsCheckpoint`].
+//!
+//! The *log* is the stream's copy in JetStream. A *record* is one of its messages, and a *stamp* has a
+//! record's headers. A *term* is one node's time as the leader, and has one or more *epochs*, each of which
+//! begins with a `Record::Leader`. *Ballots* order the terms. A replica's *rank* is the ballot by which
+//! elections compare it with other replicas. The field `log` is the number of the last record that was read.
 
 use disruptor_engine::Sequence;
 
@@ -29,7 +34,8 @@ impl NatsCheckpoint {
         self.rank = self.ballot();
     }
 
-    /// Gives up this replica's say in elections until it has caught up again, because it has lost events.
+    /// Gives this replica the lowest rank in elections until it has caught up again. Call this when it has
+    /// lost events.
     pub(super) fn forget_rank(&mut self) {
         self.rank = Ballot::default();
         self.ranked_log = 0;
@@ -58,20 +64,21 @@ impl NatsCheckpoint {
         self.term.as_ref().map_or_else(leader, |term| term.voters.clone())
     }
 
-    /// Whether the log's next record is valid.
+    /// Whether the log's next record is valid. An invalid record stays in the log, but every replica skips
+    /// it.
     pub(super) fn counts(&self, record: &Record, stamp: &Stamp) -> bool {
         // A leader's record begins a new epoch.
         if matches!(record, Record::Leader(_)) {
             return true;
         }
-        // A record that names no epoch can't be recognised as late, so it is valid.
+        // A record that names no epoch is valid, because nothing shows that it is from an earlier one.
         let Some(epoch) = stamp.epoch else { return true };
         // A record from an earlier epoch that arrived late is invalid.
         if epoch != self.epoch() {
             return false;
         }
-        // So are the records after it, until a new epoch begins, because the late record may have taken the
-        // place of a record that they depend on.
+        // `is_interrupted` is set after such a late record. The records after it are invalid too, until a new
+        // epoch begins, because the late record may have taken the place of a record that they depend on.
         !self.is_interrupted
     }
 
@@ -92,8 +99,9 @@ impl NatsCheckpoint {
         }
     }
 
-    /// Copies into fields what `record`, `rank` and `voters` compute from the current term. Call this before
-    /// a new term replaces it.
+    /// Stores what must outlast the current term: the replica's rank, the number of its last record that
+    /// counts in elections, and whether there were enough voters for a quorum. Call this before a new term
+    /// replaces the current one, from which these values are computed.
     fn keep_results_of_term(&mut self) {
         // Elections rank the replica by these two values until it has caught up with the new term.
         self.ranked_log = self.record();
@@ -124,7 +132,8 @@ impl NatsCheckpoint {
             }
             Record::Extension(Extension::DeadLetter(part)) => {
                 // `part.next` is the letter's number on the leader. A standby may number its letters
-                // differently, so it counts them in `add_dead_letter` instead.
+                // differently, so it counts them in `add_dead_letter` instead. A letter may take several
+                // records, and counts only with its last one.
                 if self.is_leader() && part.is_last() {
                     self.dead_letters = self.dead_letters.max(part.next + 1);
                 }
@@ -156,6 +165,7 @@ impl NatsCheckpoint {
     /// is kept, so that the new replica won't follow a leader from an earlier term.
     pub(super) fn emptied(self, first: Sequence) -> Self {
         let Self { instance, id, leader, term, had_quorum, divergence, .. } = self;
+        // The log alone can't fill the new replica, so it needs a snapshot from the leader.
         let empty = Self { next: first, needs_snapshot: true, ..Self::default() };
         Self { instance, id, leader, term, had_quorum, divergence, ..empty }
     }

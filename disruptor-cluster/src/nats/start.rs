@@ -16,7 +16,7 @@ use crate::replication::{Host, Replication, StatusLease};
 const MIN_STATUS_LIFETIME: Duration = Duration::from_secs(5);
 
 /// Starts the thread that replicates a stream, and returns its handle. `owner` is the `Cluster` that owns the
-/// connection. The thread keeps it alive until the replica's files are closed.
+/// connection. The thread keeps `owner` alive until the replica's files are closed.
 pub(crate) fn replicate(
     nats: &Arc<Nats>,
     owner: Arc<dyn Debug + Send + Sync>,
@@ -24,6 +24,8 @@ pub(crate) fn replicate(
     host: Box<dyn Host>,
 ) -> Result<Replication, Error> {
     let runtime = nats.runtime().clone();
+    // The thread sets `renewed` whenever it renews its status. If the thread is blocked for `lifetime`, the
+    // handle treats that status as stale. `StatusLease` holds both values, and isn't the leader's lease.
     let renewed = Arc::new(Mutex::new(Instant::now()));
     let lifetime = MIN_STATUS_LIFETIME.max(nats.settings().lease * 3);
     let lease = StatusLease { renewed: Arc::clone(&renewed), lifetime };

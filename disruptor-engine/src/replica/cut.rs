@@ -31,22 +31,27 @@ pub fn cut(directory: &Path, options: &Options, to: Sequence) -> Result<(), Cons
         cut_consumer(&consumers, &named, first..to)?;
     }
     Timers::open(&directory)?.cut(to)?;
+    // `point` only names a step at which a crash test may kill the process.
     files::point("cut.positions");
     cut_journal(&directory, options, to)
 }
 
-/// Rolls a consumer, a note or a group back to the `remaining` events.
+/// Rolls a consumer, a note or a consumer group back to the `remaining` events.
 fn cut_consumer(consumers: &Consumers, named: &Named, remaining: Range<Sequence>) -> Result<(), Error> {
+    // A group may save the latest changes to its state in a separate note, which `is_changes` recognises.
     let is_part_of_group = named.is_group() || named.is_changes();
     if !is_part_of_group {
-        // If this is a note that includes removed events, it is moved aside. The leader has its own.
+        // This moves aside a note that was saved after one of the removed events. The leader has its own
+        // note.
         return named.cut(remaining);
     }
+    // A group is ahead if its position or its saved state includes removed events.
     if history::is_ahead(consumers, named, remaining.end) {
         return history::roll_back(consumers, named, remaining);
     }
-    // A group that isn't ahead must stay an exact copy of the leader's, or the changes that the leader sends
-    // wouldn't fit it. So it is left to the leader to limit the group's leases to the remaining events.
+    // Leave any other group unchanged, even if it has leases on removed events. It must stay an exact copy of
+    // the leader's group, or the changes that the leader sends wouldn't fit it. The leader limits those
+    // leases.
     Ok(())
 }
 

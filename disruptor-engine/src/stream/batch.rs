@@ -1,4 +1,6 @@
 //! Batches of stored events. The same batch passes from the queue to the journal, and on to the readers.
+//!
+//! Events are *joined* if the journal must store all of them or none, as it must for a conditional append.
 
 use std::ops::Range;
 
@@ -62,6 +64,7 @@ pub struct Batch {
 
 impl PartialEq for Batch {
     fn eq(&self, other: &Self) -> bool {
+        // `joined` is left out. It can differ for the same events, because `from_lengths` joins all of them.
         self.first == other.first && self.bytes == other.bytes && self.ends == other.ends
     }
 }
@@ -106,7 +109,7 @@ impl Batch {
 
     /// Returns an empty batch with room for this many bytes and events. It reuses the buffers of `old`,
     /// unless they are over four times the needed size. The batch may stay in memory for live consumers, so
-    /// larger buffers would waste memory.
+    /// larger buffers would waste memory. Call `begin` on the result before adding events.
     pub(super) fn recycle(old: Option<Self>, bytes: usize, events: usize) -> Self {
         let fits = |old: &Self| old.bytes.capacity() <= 4 * bytes && old.ends.capacity() <= 4 * (events + 1);
         let mut batch = old.filter(fits).unwrap_or_default();
@@ -145,6 +148,7 @@ impl Batch {
     }
 
     /// Returns a copy of the events from this sequence on, all of them [joined](Self::join).
+    /// A crash then keeps all of them or none, so it can't split a conditional append among them.
     pub(super) fn rest(&self, first: Sequence) -> Self {
         let mut rest = Self::default();
         rest.begin(first);
@@ -174,6 +178,7 @@ impl Batch {
         Ok(())
     }
 
+    /// Appends copies of encoded events, and converts their offsets in `stored` to offsets in this batch.
     #[inline]
     pub(super) fn extend(&mut self, Encoded { stored, begin, ends }: Encoded<'_>) {
         let begin_in_batch = self.bytes.len();
@@ -202,6 +207,7 @@ impl Batch {
     #[must_use]
     #[inline]
     pub fn end(&self) -> Sequence {
+        // `ends` has a leading 0 besides the events' ends, but is empty until the batch has begun.
         self.first + self.ends.len().saturating_sub(1) as Sequence
     }
 
@@ -228,6 +234,7 @@ impl Batch {
     #[must_use]
     #[inline]
     pub fn ends(&self) -> &[usize] {
+        // Skip the leading 0, which is missing until the batch has begun.
         self.ends.get(1..).unwrap_or_default()
     }
 

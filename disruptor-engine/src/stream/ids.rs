@@ -2,6 +2,13 @@
 //!
 //! They are rebuilt from the journal when a stream is opened, and from the replicated events on a standby.
 //! `kept_ids` adds some whose events retention has removed.
+//!
+//! - A *plain id* is the id of a single event. An *idempotency key* covers all events of a request.
+//! - A request may take several publish calls, and several requests may share a key as numbered *parts*.
+//! - An event's *position* is its part and its index in that part. Its *digest* is a hash of its content.
+//! - `Next` says what follows an event under its key: another event, another part, nothing, or unknown.
+//! - The *window* is the number of recent sequences whose ids are remembered.
+//! - Earlier releases of this software gave a request's events plain ids: `KEY`, `KEY/1`, and so on.
 
 use std::collections::{HashMap, VecDeque};
 use std::ops::Range;
@@ -86,7 +93,7 @@ struct EarlierAttempts<'a> {
 }
 
 impl EarlierAttempts<'_> {
-    /// Returns the stored event at the position of `event`.
+    /// Returns the stored event at the position of `event`, which is the request's key narrowed to one event.
     #[inline]
     fn find(&self, event: IdempotencyKey<'_>) -> Option<&Known> {
         // An earlier release stored each part as a key of its own, so the part's number there is always 0.
@@ -106,7 +113,8 @@ impl Known {
         })
     }
 
-    /// Returns `KeyReused` unless a retried event has the same digest, and agrees about what follows it.
+    /// Returns `KeyReused` unless a retried event has the same digest as this stored one, and agrees about
+    /// what follows it. `Next::Unknown` on either side agrees with anything.
     fn check_same(&self, digest: u64, next: Next) -> Result<(), PublishError> {
         let ends_alike = self.next == next || [self.next, next].contains(&Next::Unknown);
         if self.digest != digest || !ends_alike {
@@ -129,8 +137,8 @@ impl Entry {
         self.events.get(self.events.binary_search_by_key(&position, |known| known.position).ok()?)
     }
 
-    /// Forgets the oldest events until `max_events` are left, but keeps those within `window` sequences of
-    /// the last event.
+    /// Forgets the oldest events until `max_events` are left. More may be left, because the events within
+    /// `window` sequences of the last event always stay.
     #[inline]
     fn trim(&mut self, max_events: usize, window: Sequence) {
         let last = self.last().sequence;
@@ -150,6 +158,8 @@ impl Entry {
                 is_complete: last.next == Next::End,
             });
         }
+        // The earlier attempt has said what follows its last event. A retry that adds anything else is a
+        // different request.
         let fits = match last.next {
             Next::Unknown => true,
             Next::Event => position.part == last.position.part,
@@ -206,7 +216,8 @@ impl Ids {
         self.window
     }
 
-    /// Returns the sequence of the event with this plain id.
+    /// Returns the sequence of the event with this plain id. For an idempotency key, that is the key's oldest
+    /// remembered event.
     pub(crate) fn find(&self, id: &str) -> Option<Sequence> {
         self.keys.get(id).map(|entry| entry.first().sequence)
     }
@@ -225,7 +236,8 @@ impl Ids {
         ids
     }
 
-    /// Adds those of these ids that are unknown. Their events may be older than the known ones.
+    /// Adds saved ids whose events retention has removed, unless an id is known already. Their sequences may
+    /// be lower than those of the known ids.
     pub(super) fn add_earlier(&mut self, ids: &[PlainId]) {
         // Only requests with an idempotency key are compared by their digests.
         let no_digest = 0;
@@ -239,7 +251,8 @@ impl Ids {
     }
 
     /// Compares a request's events, given by their digests, with the events stored under its key. Returns
-    /// how many of them are stored already, or an error if the request differs from the stored one.
+    /// how many of them are stored already, or an error if the request differs from the stored one. If all
+    /// are stored, this may also record what follows the last one.
     pub(crate) fn compare(
         &mut self,
         key: IdempotencyKey<'_>,
@@ -258,8 +271,9 @@ impl Ids {
         Ok(prefix)
     }
 
-    /// Returns `KeyReused` if a request without events begins under a key that has some. Such a request can't
-    /// be a retry.
+    /// Checks a publish call that has no events. Returns `KeyReused` if the call begins a request, and the
+    /// key already has events, because a retry would have those events too. A call that continues a request
+    /// passes.
     fn check_empty_request(&self, key: IdempotencyKey<'_>) -> Result<(), PublishError> {
         match self.find_request(key.key) {
             Some(entry) if key.position() == Position::FIRST => {
@@ -291,8 +305,8 @@ impl Ids {
     #[inline]
     fn earlier_attempts(&self, key: IdempotencyKey<'_>) -> EarlierAttempts<'_> {
         let entry = self.find_request(key.key);
-        // An earlier release stored each part as a key of its own. A request that began in this release has
-        // no such parts.
+        // An earlier release stored each part as a key of its own, `KEY-PART`. Don't look for such a key if
+        // this release has stored the request's first event, because the request then has no such parts.
         let began_in_this_release =
             entry.is_some_and(|it| it.origin == Origin::Key && it.first().position == Position::FIRST);
         let plain_part = if began_in_this_release { None } else { self.find_plain_part(key.key, key.part) };
@@ -313,7 +327,8 @@ impl Ids {
         earlier.entry.map_or(Ok(()), |entry| entry.check_new(event.position()))
     }
 
-    /// Returns the events of the request with this key. The id of an event inside a batch names no request.
+    /// Returns the events of the request with this key. An entry `KEY/N` that only stands for event `N` of
+    /// the request `KEY` doesn't count, so that a new request may use `KEY/N` as its key.
     #[inline]
     fn find_request(&self, key: &str) -> Option<&Entry> {
         self.keys.get(key).filter(|entry| entry.origin != Origin::PlainInBatch)
@@ -373,7 +388,8 @@ impl Ids {
         }
     }
 
-    /// Returns the last event of what `find_request` finds.
+    /// Returns the last event of the request with this key. An entry `KEY/N` that only stands for event `N`
+    /// of the request `KEY` doesn't count.
     #[inline]
     fn last_of_request(&mut self, key: &str) -> Option<&mut Known> {
         self.keys.get_mut(key).filter(|entry| entry.origin != Origin::PlainInBatch)?.events.back_mut()
@@ -406,6 +422,8 @@ impl Ids {
             && let Some(previous) = self.last_of_plain_id(key)
             && previous.position == Position::in_first_part(index - 1)
         {
+            // If one call has published both events, this one belongs to the request `KEY`, and its id names
+            // no request. Otherwise, it may also be a request of its own.
             let is_in_same_batch = has_time_of_previous && previous.sequence == sequence - 1;
             if is_in_same_batch {
                 previous.next = Next::Event;
@@ -422,7 +440,7 @@ impl Ids {
         self.keys.get_mut(id).filter(|entry| entry.origin == Origin::Plain)?.events.back_mut()
     }
 
-    /// Adds a key with its first events. They replace any events that the key had.
+    /// Adds a key with its first events, which replace any events that the key had. Also evicts expired keys.
     fn insert(&mut self, key: &str, origin: Origin, events: impl IntoIterator<Item = Known>) {
         let events = events.into_iter();
         let mut entry = Entry { events: VecDeque::with_capacity(events.size_hint().0), origin };
@@ -436,7 +454,8 @@ impl Ids {
         self.renew(key, last);
     }
 
-    /// Adds events to a known key. If all keys together then have too many events, this key is trimmed.
+    /// Adds events to a known key, and evicts expired keys. If all keys together then have too many events,
+    /// this key's oldest events are forgotten.
     fn extend(&mut self, key: &str, events: impl IntoIterator<Item = Known>) {
         let (key, mut entry) = self.keys.remove_entry(key).expect("the caller has found it");
         let events_of_other_keys = self.events - entry.events.len();
@@ -453,7 +472,8 @@ impl Ids {
         self.renew(key, last);
     }
 
-    /// Records a new event for a key, and evicts the keys that are too old.
+    /// Records that the key's last event now has this sequence, which postpones the key's expiry. Then evicts
+    /// the keys that have left the window.
     fn renew(&mut self, key: Arc<str>, sequence: Sequence) {
         self.key_bytes += key.len();
         self.order.push_back((sequence, key));
@@ -465,7 +485,8 @@ impl Ids {
         while self.order.front().is_some_and(|(oldest, _)| sequence - oldest >= self.window) {
             let (oldest, key) = self.order.pop_front().expect("there is one");
             self.key_bytes -= key.len();
-            // A key that has got later events is in `order` again, and stays.
+            // `order` has one entry for each time that a key got events. Only the last of them expires the
+            // key.
             let is_expired = self.keys.get(&key).is_some_and(|entry| entry.last().sequence == oldest);
             if is_expired {
                 self.events -= self.keys.remove(&key).map_or(0, |entry| entry.events.len());

@@ -12,7 +12,7 @@ use crate::util::lock;
 
 impl Cluster {
     /// Makes this server the leader of a pipeline, and prevents the balancer from moving the leadership away
-    /// again. Returns `None` if the pipeline isn't replicated.
+    /// again. Returns `None` if the pipeline isn't replicated, or if this server is stopping.
     pub(crate) fn promote(&self, name: &str, limit: Duration) -> Option<Result<(), Error>> {
         if self.ensure_running().is_err() {
             return None;
@@ -25,8 +25,9 @@ impl Cluster {
         Some(result)
     }
 
-    /// Marks this server's replica as promoted, and counts the promotion as in progress. Returns `None` if
-    /// there is no replica.
+    /// Marks this server's replica as promoted, so that the balancer leaves the leadership here. Also counts
+    /// the promotion as in progress, because otherwise the mark would be cleared while the old leader still
+    /// leads. Returns `None` if there is no replica.
     fn begin_promotion(&self, name: &str) -> Option<()> {
         let mut replicas = lock(&self.replicas);
         let replica = replicas.get_mut(name)?;
@@ -44,8 +45,9 @@ impl Cluster {
         Some(())
     }
 
-    /// Asks for the leadership until this server leads for good, for at most `limit`. Returns an error if it
-    /// doesn't lead in the end, and `None` if the replica is removed meanwhile.
+    /// Asks for the leadership until this server leads and no other server may be about to take over, for at
+    /// most `limit`. Returns an error if it doesn't lead in the end, and `None` if the replica is removed
+    /// meanwhile.
     fn ask_until_leader(&self, name: &str, limit: Duration) -> Option<Result<(), Error>> {
         let service = self.pipelines.kinds().services.get(name).cloned();
         let start = Instant::now();
@@ -57,7 +59,8 @@ impl Cluster {
                 self.with_replication(name, |replication| replication.ask_to_lead(INTERVAL));
             }
             let result = self.check_promoted(name, service.as_deref(), limit);
-            // If this server has recently offered to hand over, another one may still act on that offer.
+            // Before the promotion, the balancer may have offered this leadership to the other servers. If
+            // that was recent, one of them may still take it.
             let may_be_taken_over = lock(&self.replicas).get(name)?.steadiness.was_offered();
             let leads_for_good = result.is_ok() && !may_be_taken_over;
             if leads_for_good || start.elapsed() >= limit {
@@ -67,8 +70,8 @@ impl Cluster {
         }
     }
 
-    /// Fails unless this server leads the pipeline now. The error names the promotion's `limit`, and a
-    /// reason.
+    /// Fails unless this server leads the pipeline now. `limit` is the promotion's timeout, and only appears
+    /// in the error.
     fn check_promoted(
         &self,
         name: &str,
@@ -76,7 +79,8 @@ impl Cluster {
         limit: Duration,
     ) -> Result<(), Error> {
         let mut status = self.status(name).unwrap_or_default();
-        // If the replication has no problem, the reason may be that the pipeline's service isn't ready.
+        // The error gives `status.problem` as the reason why this server doesn't lead. If the replication has
+        // no problem, the reason may be that the pipeline's service isn't ready.
         if status.problem.is_none()
             && let Some(service) = service
         {
@@ -86,13 +90,15 @@ impl Cluster {
         status.promoted(limit)
     }
 
-    /// Makes this server the leader, and declares its history authoritative. Returns `None` if the pipeline
-    /// isn't replicated.
+    /// Makes this server the leader, and declares its events authoritative: other replicas move conflicting
+    /// events aside. Fails if that takes longer than `limit`. Returns `None` if the pipeline isn't
+    /// replicated.
     pub(crate) fn resolve(&self, name: &str, limit: Duration) -> Option<Result<(), Error>> {
         let start = Instant::now();
         self.with_replication(name, Replication::ask_to_resolve)?;
         loop {
             let status = self.with_replication(name, status_while_resolving)?;
+            // This is `Ok` only if the status says that this server leads.
             let result = status.promoted(limit);
             if result.is_ok() || start.elapsed() >= limit {
                 return Some(result);
@@ -102,8 +108,8 @@ impl Cluster {
     }
 }
 
-/// Returns a replica's status, in which it counts as a standby until its history is authoritative, even if it
-/// leads already.
+/// Returns a replica's status, but with the role `Standby` while the replica is still making its events
+/// authoritative. Otherwise `resolve` would succeed too early on a replica that leads already.
 fn status_while_resolving(replication: &Replication) -> Status {
     let is_resolving = replication.is_resolving();
     let mut status = replication.status();

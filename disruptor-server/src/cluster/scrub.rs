@@ -1,4 +1,7 @@
 //! What the observer's scrub needs from the cluster, besides the comparison of events in `compare`.
+//!
+//! A replica's *record* is the file with what this server knows about the pipeline. *The list* is the
+//! cluster's shared list of pipelines. In each *round*, this server makes its replicas match the list.
 
 use disruptor_cluster::replication::Details;
 use disruptor_engine::Scrub;
@@ -20,16 +23,20 @@ impl Cluster {
         }
     }
 
-    /// Returns a description of each repair since the last call. `pipeline` names the outputs of a service,
-    /// and the result is empty for any other pipeline.
+    /// Returns a description of each repair of this pipeline since the last call. Only the outputs of a
+    /// service have such repairs, so the result is empty for any other pipeline.
     pub(crate) fn take_repairs(&self, pipeline: &str) -> Vec<String> {
         lock(&self.state).repairs.remove(pipeline).unwrap_or_default()
     }
 
+    /// Returns a scrub of the stream that stores the list, for the caller to run. Also begins a check of the
+    /// files beside that stream. Returns `None` on NATS, or while this server's replica of the list is
+    /// closed.
     pub(crate) fn scrub_list(&self) -> Option<Scrub> {
         self.backend().scrub_list()
     }
 
+    /// Returns the state of this server's replica of the list, or `None` on NATS.
     pub(crate) fn list_details(&self) -> Option<Details> {
         self.backend().list_details()
     }

@@ -37,7 +37,8 @@ pub(super) fn check_switch(hosted: &Hosted) -> Result<(), ApiError> {
     Err(owned(detail).help(format!("restart the service with `disruptor service restart {}`", service.name)))
 }
 
-/// Refuses to add a copy of a dead letter to the outputs of a replicated service.
+/// Refuses to resend a dead letter if the pipeline belongs to a replicated service. Each replica computes the
+/// service's outputs itself, so the resent event would exist only on this server.
 pub(super) fn check_resend(app: &App, hosted: &Hosted) -> Result<(), ApiError> {
     if let Some(service) = &hosted.pipeline.spec().service
         && let Some(cluster) = &app.cluster
@@ -51,6 +52,7 @@ pub(super) fn check_resend(app: &App, hosted: &Hosted) -> Result<(), ApiError> {
     Ok(())
 }
 
+/// Returns the 409 for a change that only the pipeline's service may make.
 fn owned(detail: String) -> ApiError {
     ApiError::new(StatusCode::CONFLICT, detail).code(Code::OwnedByService)
 }

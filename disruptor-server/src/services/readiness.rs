@@ -23,6 +23,8 @@ impl ServiceHost {
         if !leads && matches!(phase, Phase::Detached | Phase::Recovering) {
             return Readiness::NotReady("its replica of the service is still recovering".to_owned());
         }
+        // The service works. But the leader also runs the stages that read the outputs, so this replica's
+        // outputs must be usable too.
         self.replica.outputs_problem().map_or(Readiness::Ready, Readiness::NotReady)
     }
 
@@ -30,7 +32,7 @@ impl ServiceHost {
     fn readiness_after_failure(&self, kind: FailureKind, leads: bool) -> Readiness {
         let reason = || self.backend.status().failure.map(|it| it.to_string()).unwrap_or_default();
         match kind {
-            // `may_lead` is true if the divergence has been accepted.
+            // A diverged replica is barred until its divergence has been accepted, which sets `may_lead`.
             FailureKind::Diverged if !self.backend.may_lead() => Readiness::Barred(reason()),
             // A leader whose effect has failed keeps the leadership. The effect would fail on the next leader
             // too, so the leadership would move endlessly.

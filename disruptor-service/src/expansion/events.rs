@@ -1,4 +1,7 @@
 //! Creates, resets and type-checks the user's events.
+//!
+//! Only the code that `disruptor!` generates calls these functions. A *generated event* is a struct that the
+//! macro defines itself. Each of its fields is an `Option`, which is `None` until the field has a value.
 
 use disruptor_pipeline::__private::{Kind, ReadTogether, kind};
 use disruptor_pipeline::HandlerResult;
@@ -22,7 +25,7 @@ pub fn default_event<E: DefaultEvent>() -> E {
 }
 
 /// Shortens a reference's lifetime to that of a local variable, so that a handler can't keep the reference
-/// after the call.
+/// after the call. The first argument borrows that variable.
 #[inline(always)]
 pub fn lend<'call, T>(_: &'call (), part: &'call T) -> &'call T {
     part
@@ -85,9 +88,11 @@ impl<T: Clone> Stale<'_, T> {
     }
 }
 
-/// The method that rustc finds if the field isn't `Clone`.
+/// The fallback for a field that isn't `Clone`. rustc prefers the method of `Stale` itself, and picks this
+/// one only if that method's bound isn't met.
 pub trait NotClone<T>: Sized {
-    /// Returns false, so that the caller takes the field from a new event.
+    /// Leaves the field as it is, and returns false. The caller must then give the field its initial value in
+    /// another way, such as from a new event.
     #[inline(always)]
     fn disruptor_reset(self, _: &T) -> bool {
         false

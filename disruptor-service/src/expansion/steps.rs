@@ -1,4 +1,7 @@
 //! Turns steps into the stages of a ring, or runs the steps on one thread.
+//!
+//! A *step* is a stage's handler, with the closure that calls the handler for a slot. The code that
+//! `disruptor!` generates for a service creates the steps, and calls these functions.
 
 use std::borrow::Borrow;
 use std::marker::PhantomData;
@@ -39,6 +42,7 @@ pub fn clearing<E, H: FnMut(&mut E) + Send>(
     step(clear, |clear, slot: *mut Slot<E>, _| {
         // SAFETY: a step gets a valid slot, and this step runs after all other stages.
         let slot = unsafe { &mut *slot };
+        // Only a call fills the event. In any other slot, the event is left over from an earlier call.
         if slot.header.is_call() {
             clear(&mut slot.event);
         }
@@ -107,6 +111,7 @@ where
     C: FnMut(&mut H, *mut Slot<D::Event>, bool) -> HandlerResult + Send,
 {
     let Step { handler, mut call, .. } = step;
+    // `ports` is the state that the stages share. Its `peers` is set only if they run in several processes.
     let ports = Arc::clone(&wiring.ports);
     let call_and_send = move |handler: &mut H, slot, _, end_of_batch: bool| {
         let handled = call(handler, slot, end_of_batch);
@@ -153,7 +158,7 @@ pub fn shard<T, S, const WORKERS: usize>(
 }
 
 /// A step or a stage for each of `WORKERS` workers. Each worker sees every slot, because it needs the
-/// markers.
+/// *markers*: the slots that hold no entry of the log, such as a request for a snapshot.
 pub struct Shard<T, const WORKERS: usize>(Vec<T>);
 
 impl<A, W, X, const WORKERS: usize> Shard<Stage<A, W, X>, WORKERS> {
@@ -208,6 +213,7 @@ impl<M: Memory, S: StageConfig<M>, const WORKERS: usize> ShardConfig<M> for Shar
             // SAFETY: the caller upholds the same contract, and the shard has a word for each of its workers.
             workers.push(unsafe { stage.launch::<B, F>(plan, word + at) });
         }
+        // Each `launch` has returned a closure that gives back the worker's handler. Combine them into one.
         Box::new(move || workers.into_iter().map(|worker| worker()).collect())
     }
 }
@@ -224,6 +230,7 @@ pub trait Run<E> {
 impl<E, H, C: FnMut(&mut H, *mut Slot<E>, bool) -> HandlerResult> Run<E> for Step<E, H, C> {
     #[inline(always)]
     fn run(&mut self, slot: &mut Slot<E>) -> HandlerResult {
+        // Without a ring, each slot is a batch of its own.
         let end_of_batch = true;
         (self.call)(&mut self.handler, slot, end_of_batch)
     }

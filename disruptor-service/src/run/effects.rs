@@ -40,6 +40,7 @@ impl<'a, R> EffectWatchdog<'a, R> {
     /// It notices progress only when it is called, so call it repeatedly.
     pub(super) fn is_stuck(&self) -> bool {
         let effects = &self.ports.effects;
+        // An effect has work if its position is behind the entries that the service has processed.
         let has_work = effects.iter().any(|effect| effect.next() < self.gate.processed());
         // Positions only grow, so their sum changes whenever an effect moves.
         let sum: Sequence = effects.iter().map(EffectPort::next).sum();
@@ -71,6 +72,7 @@ pub(super) fn announce(log: &Stream, manifest: &Manifest) -> Result<bool, Failur
 
 /// Sets `is_unknown_to_leader` for each effect that the leader's note doesn't list, and clears it for the
 /// others. On a standby, such an effect skips its calls instead of waiting for the leader.
+/// If the note is missing or can't be read, nothing changes.
 pub(super) fn compare(log: &Stream, ports: &Ports, manifest: &Manifest) {
     if !ports.effects.is_empty()
         && let Ok(Some(ids)) = log.listed_effects()
@@ -85,7 +87,7 @@ pub(super) fn compare(log: &Stream, ports: &Ports, manifest: &Manifest) {
 /// skipping calls once the leader has that effect too.
 ///
 /// Call this before each batch. A standby gets a leader's list before that leader's calls, so the effect
-/// skips none of those calls.
+/// skips none of those calls. `known_version` is the version of the list's note at the last comparison.
 pub(super) fn follow(log: &Stream, ports: &Ports, manifest: &Manifest, known_version: &mut Option<u64>) {
     let is_any_skipping = ports.effects.iter().any(|port| port.is_unknown_to_leader.get());
     if !is_any_skipping {
@@ -103,8 +105,9 @@ pub(super) fn open<D: Declaration>(log: &Stream, manifest: &Manifest) -> Result<
     let mut ports = Vec::new();
     for stage in effect_stages::<D>() {
         let id = &manifest.stage(D::STAGES[stage].name).id;
-        // A new effect must not run for old calls. A known effect that has lost its position gets 0, and so
-        // runs again for every call that recovery replays after the snapshot.
+        // Choose where the effect starts if it has no position. A new effect starts at the log's end, because
+        // it must not run for old calls. A known effect has lost its position, and starts at 0. It then runs
+        // again for every call that recovery replays after the snapshot.
         let start_if_missing = if is_new_effect(log, id) { log.next_sequence() } else { 0 };
         let position = log.position(&position_name(id), start_if_missing).map_err(Failure::storage)?;
         ports.push(EffectPort::new(stage, Some(position)));

@@ -77,7 +77,8 @@ impl SecondProcess {
     }
 
     /// Lets a second process recover from a snapshot in the middle of the log, and fails if its results
-    /// differ. Returns false, after a warning, if that process didn't reach the simulation.
+    /// differ from those in the log. Returns false, after a warning, if that process didn't reach the
+    /// simulation, and so has checked nothing.
     pub(super) fn check<D: Declaration>(self, checks: &Checks<D>, disk: &Disk) -> Result<bool, Found> {
         let number = match self {
             Self::Of(number) => number,
@@ -85,6 +86,7 @@ impl SecondProcess {
             Self::Done => return Ok(true),
         };
         let middle = disk.log.len() / 2;
+        // Take the snapshot from a new replica that has applied the first half of the log.
         let mut replica = checks.start(disk, None)?;
         replica.follow(&disk.log, middle as Sequence)?;
         let snapshot = replica.machine.snapshot()?.encode();
@@ -101,7 +103,8 @@ impl SecondProcess {
         Ok(true)
     }
 
-    /// Runs this program or test again with this standard input, and returns what it has printed.
+    /// Runs this program or test again with this standard input, and returns what it has printed. `number`
+    /// says at which simulation the new process reads that input.
     fn run(number: usize, input: &[u8]) -> io::Result<String> {
         let mut command = Command::new(env::current_exe()?);
         match test_name() {
@@ -112,7 +115,8 @@ impl SecondProcess {
         let mut child = command.stderr(Stdio::null()).spawn()?;
         let mut stdin = child.stdin.take().expect("it is piped");
         let output = thread::scope(|scope| {
-            // The process may end without reading, which its output shows.
+            // Write on another thread, so that neither process waits forever for a full pipe. Ignore an
+            // error: the process may end without reading, which its output shows.
             scope.spawn(move || drop(stdin.write_all(input)));
             child.wait_with_output()
         });
@@ -143,6 +147,7 @@ fn compare_results(log: &[Logged], middle: usize, lines: &[String]) -> Result<()
 fn result_lines(printed: io::Result<String>) -> Result<Vec<String>, String> {
     let printed = printed.map_err(|error| error.to_string())?;
     let mut lines = printed.split(PREFIX).skip(1).map(first_line);
+    // The first line has no results. It only shows that the process has reached the simulation.
     let _started = lines.next().ok_or("it ended before the simulation")?;
     Ok(lines.collect())
 }
@@ -173,7 +178,9 @@ fn repeat<D: Declaration>(checks: &Checks<D>) -> Option<()> {
     Some(())
 }
 
-/// Encodes the standard input of the second process: the snapshot, and then each entry of the log.
+/// Encodes the standard input of the second process: the snapshot, and then each entry of the log. An entry
+/// consists of its time and four byte strings: its kind, its causation (where a call comes from), its caller
+/// and its payload. A missing one is empty.
 fn encode(disk: &Disk, snapshot: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::new();
     put_bytes(&mut bytes, snapshot);
@@ -198,6 +205,7 @@ fn decode(bytes: &[u8]) -> Option<(Disk, &[u8])> {
     while !fields.0.is_empty() {
         let time = fields.u64()?;
         let written = decode_written(&mut fields)?;
+        // The results aren't sent, because the second process computes its own.
         disk.log.push(Logged { time, written, results: Results::default() });
     }
     Some((disk, snapshot))

@@ -18,7 +18,8 @@ impl Cursor {
     pub(crate) const START: Self = Self { next: 0, time: 0, version: 1 };
 }
 
-/// Fails if the log has switched to a version that this build doesn't implement.
+/// Fails if the log has switched to a `version` of the service that this program doesn't implement. `build`
+/// is the latest version that it implements.
 pub(crate) fn check_version(version: u32, build: u32) -> Result<(), Failure> {
     if version <= build {
         return Ok(());

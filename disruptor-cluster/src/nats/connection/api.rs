@@ -14,13 +14,15 @@ const ENABLE: &str = "start nats-server with `--jetstream`, and give the account
 
 impl Nats {
     /// Sends a request. The inner error is JetStream's error response, so that callers can handle the errors
-    /// they expect.
+    /// they expect. `action` says in an error what couldn't be done.
     pub(crate) async fn call_api<T: DeserializeOwned>(
         &self,
         action: &'static str,
         subject: String,
         body: &impl Serialize,
     ) -> Result<Result<T, jetstream::Error>, Error> {
+        // Wait for a connection first. While disconnected, the client would queue the request, which could
+        // then take effect long after it has timed out.
         self.connected(action).await?;
         match self.context().request(subject, body).await {
             Ok(Response::<Value>::Ok(value)) => {
@@ -48,7 +50,8 @@ impl Nats {
     }
 }
 
-/// Separates transient errors from those that need an operator.
+/// Converts JetStream's error response. `NoRoom` and `Refused` need an operator, whereas the result of
+/// `Error::nats` may be transient. `action` says in the error what couldn't be done.
 pub(crate) fn explain(action: &'static str, error: &jetstream::Error) -> Error {
     let reason = error.to_string();
     match error.error_code() {
@@ -60,8 +63,8 @@ pub(crate) fn explain(action: &'static str, error: &jetstream::Error) -> Error {
         // A NATS cluster returns the same error code for servers that are out of storage and for servers that
         // are down, so check the message too.
         ErrorCode::CLUSTER_NO_PEERS if reason.contains("insufficient") => Error::NoRoom { action, reason },
-        // After lost writes, JetStream may lack peers although all its servers run. Only this error says what
-        // to do then.
+        // This isn't `Refused`, because JetStream may lack peers although all its servers run, if they have
+        // lost writes. Only the message of `Error::nats` says what to do in that case.
         ErrorCode::CLUSTER_NO_PEERS => {
             let remedy = "start all NATS servers, or lower `server.cluster.replicas`";
             Error::nats(action, format!("{reason}; {remedy}"))

@@ -3,6 +3,10 @@
 //! Records are sent without waiting for responses. Each names its predecessor, so after a lost record none of
 //! the later ones counts. The leader then reads back what the log has, and begins a new epoch.
 //!
+//! The *log* is the stream's copy in JetStream, and a *record* is one of its messages. A *term* is one node's
+//! time as the leader, and has one or more *epochs*. The *backlog* has the unsent updates of the consumers:
+//! their positions, states and notes. The *checkpoint* is the replication state that survives a restart.
+//!
 //! | module | purpose |
 //! |---|---|
 //! | `steps` | the loop: what the leader may do next, and what it waits for |
@@ -224,8 +228,9 @@ impl Node {
         let mut leading = Leading::new(self, log, stream, source, checkpoint, notes);
         let result = leading.run().await;
         let stored = leading.store().await;
-        // When stopping, ignore errors, such as a failure to store the checkpoint. Otherwise a full disk
-        // would prevent the node from stopping.
+        // `after_end` is `Stop` if the node was stepping down in order to stop. A node that stops ignores
+        // both errors, because otherwise a full disk, on which the checkpoint can't be stored, would keep it
+        // running.
         if leading.after_end() == Next::Stop || matches!(result, Ok(Next::Stop)) {
             return Ok(Next::Stop);
         }
@@ -248,6 +253,7 @@ impl<'a> Leading<'a> {
         let term = checkpoint.term.clone().expect("the log names this node");
         let now = Instant::now();
         source.seek(checkpoint.next);
+        // Send only the consumers' progress beyond the positions that the log already has.
         source.resume_progress(checkpoint.positions.clone());
         // Don't resend the large states that were already replicated. This is also safe after the log was
         // rebuilt, because the standbys then get all states in a snapshot.
@@ -255,13 +261,20 @@ impl<'a> Leading<'a> {
             source.skip_state(consumer, *next);
         }
         if node.is_quorum() {
+            // Block the publishers while too many events wait for their commit.
             source.hold(MAX_PENDING_EVENTS);
         }
+        // A consumer group may save only the changes to its state. A voter on an earlier release would ignore
+        // those, so the groups must then save their whole states.
         notes.save_whole_groups(term.voters.has_earlier_version());
-        // Delay the first check after a failover, because the NATS servers may not have detected yet which of
+        // The leader checks periodically which NATS server leads the log. Any epoch but the first may follow
+        // a failover, so delay the first check then: the NATS servers may not have detected yet which of
         // their peers are down.
         let is_first_epoch = term.ballot.epoch == 1;
         let leader_check_delay = if is_first_epoch { Duration::ZERO } else { LEADER_CHECK_INTERVAL / 2 };
+        // `is_lost` starts as true if another epoch's record has interrupted the log, because no record
+        // counts until the leader has begun a new epoch. `voters_record` treats the term's voters as a change
+        // that a majority has yet to store.
         Self {
             sent: checkpoint.mark(),
             is_lost: checkpoint.is_interrupted,

@@ -4,6 +4,13 @@
 //! sign that it may have: its directory is a copy, its checkpoint or its log is damaged, or its journal ends
 //! before the checkpoint. The replica keeps its events, and its former log stays for a recovery until the
 //! replica votes again.
+//!
+//! - The *log* is Raft's. The *checkpoint* has the replica's id, its vote, and the last applied entry.
+//! - A *history* is the id of a Raft log. Replicas of different histories exchange no votes or entries.
+//! - A replica's *past* says where its events come from: a local stream, NATS, or a history.
+//! - A *restart* replaces the stream with an empty one. It isn't a restart of the process.
+//! - To *salvage* is to read events from a *former log*, which the replica wrote under an earlier id.
+//! - `NatsCheckpoint` is the file `replica.json`, which a replica on Raft has too, for the pipeline's id.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -71,8 +78,9 @@ pub(crate) struct Store {
     pub(crate) salvaged: Option<SalvagedEnd>,
 }
 
-/// Whether the `stored` checkpoint is from another disk, or from a replica whose directory alone was copied.
-/// A copied directory has a new birth time. `fresh` has the current disk id and birth times.
+/// Whether the `stored` checkpoint is from another disk, or the replica's directory was copied without the
+/// node's directory around it. A copied directory has a new birth time (its creation time in the file
+/// system). `fresh` has the current disk id and birth times.
 fn is_from_copy(stored: &Checkpoint, fresh: &Checkpoint) -> bool {
     let [stored_node_birth, stored_replica_birth] = stored.births;
     let [node_birth, replica_birth] = fresh.births;
@@ -104,6 +112,8 @@ impl Site {
             return self.open(Repair::Nothing, report);
         }
         let checkpoint = self.load_checkpoint(repair, replica_file.as_ref(), report)?;
+        // Rewrite a damaged `replica.json` only after the checkpoint is stored. The new file no longer shows
+        // where the events come from, so the checkpoint must say that already.
         self.repair_replica_file(&mut |repair| report(Line::Repair(repair)))?;
         self.open_from(checkpoint, report)
     }
@@ -116,8 +126,9 @@ impl Site {
         }
     }
 
-    /// Returns the stored checkpoint if it can be trusted, and otherwise stores that of a new replica.
-    /// `replica_file` has the contents of `replica.json`.
+    /// Returns the stored checkpoint if it can be trusted, and `repair` isn't `Forget`. Otherwise stores and
+    /// returns a checkpoint with a new id, which gives the replica an empty log. `replica_file` has the
+    /// contents of `replica.json`.
     fn load_checkpoint(
         &self,
         repair: Repair,
@@ -140,8 +151,8 @@ impl Site {
             return self.renew(&Checkpoint { past: stored.past, ..fresh }, Some(reason), report);
         }
         if stored.births != fresh.births {
-            // The node's own directory has a new birth time. The node deals with that for all its replicas,
-            // so only store the new times.
+            // The node's whole directory has a new birth time, and may be a copy. `Identity` settles that for
+            // all the node's replicas, and keeps them from voting meanwhile. So only store the new times.
             stored.births = fresh.births;
             self.write_checkpoint(&stored)?;
         }
@@ -162,22 +173,27 @@ impl Site {
     /// Returns where the stream's events come from, judging by all files but the checkpoint.
     fn infer_past(&self, replica_file: Option<&NatsCheckpoint>) -> io::Result<Past> {
         if let Some(file) = replica_file {
+            // The file has a rank only if the replica has had a leader on NATS.
             return Ok(file.nats_rank().map_or(Past::Nothing, Past::Nats));
         }
         if !self.directory.join("journal").try_exists()? {
             return Ok(Past::Nothing);
         }
-        // A local stream founds its group without asking the other nodes, so a replica that has merely lost
-        // `replica.json` must not pass for one.
+        // The stream is local, or is a replica that has lost `replica.json`. Only a replica has the consumer
+        // `REPLICATE`. It must not be mistaken for a local stream, which founds its Raft group without asking
+        // the other nodes.
         let was_replicated = ConsumerFiles::exist(&self.directory, REPLICATE).map_err(io::Error::other)?;
         if !was_replicated {
             return Ok(Past::Local);
         }
+        // Without the checkpoint, the history of a replica on Raft is unknown. A replica without Raft logs
+        // comes from NATS, and has lost its rank among the replicas there with the file.
         let has_run_on_raft = !self.try_logs()?.is_empty();
         Ok(if has_run_on_raft { Past::Nothing } else { Past::Nats(NatsRank::LOST) })
     }
 
-    /// Gives the replica a new id and an empty log. `reason` is `None` for a replica that is new.
+    /// Gives the replica a new id, and stores a checkpoint with it. A log is named after the id, so this also
+    /// gives the replica an empty log. `reason` is `None` for a replica that is new.
     fn renew(
         &self,
         old: &Checkpoint,
@@ -208,20 +224,22 @@ impl Site {
         let log = match self.open_log(&checkpoint, &write_ahead) {
             Err(error) if error.kind() == ErrorKind::InvalidData => {
                 checkpoint = self.renew(&checkpoint, Some(&error.to_string()), report)?;
+                // With the new id, the damaged log is a former log, and may have events to salvage too.
                 salvaged = self.find_salvaged_end(&checkpoint, &stream)?;
                 self.open_log(&checkpoint, &write_ahead)?
             }
             opened => opened?,
         };
-        // The log may have joined a history since the checkpoint.
+        // A replica that has joined a history needs no salvaged events. The log may show that it has joined
+        // one since the checkpoint was stored.
         if log.state().history.is_some() {
             salvaged = None;
         }
         self.assemble_store(checkpoint, stream, write_ahead, log, salvaged)
     }
 
-    /// Returns how far the logs of former ids continue the stream. A recovery may need their events, until
-    /// the replica has joined a history.
+    /// Returns where the events end that former logs have beyond the stream's end, if there are any. An
+    /// operator's recovery may need those events. Returns `None` once the replica has joined a history.
     fn find_salvaged_end(&self, checkpoint: &Checkpoint, stream: &Stream) -> io::Result<Option<SalvagedEnd>> {
         if checkpoint.history.is_some() {
             return Ok(None);
@@ -240,7 +258,8 @@ impl Site {
         salvaged: Option<SalvagedEnd>,
     ) -> io::Result<Store> {
         let source = Source::new(&stream, REPLICATE).map_err(io::Error::other)?;
-        // From now on, saving a note waits until the note is replicated.
+        // From now on, `Stream::wait_for_notes` waits until this handle confirms that the notes are
+        // replicated.
         let notes = source.watch_notes();
         let Checkpoint { replica, disk, past, .. } = checkpoint;
         let machine = Machine::new(Shared {
@@ -270,6 +289,8 @@ impl Site {
         Log::open(&directory, checkpoint, open_logs, Arc::clone(world), Arc::clone(stream))
     }
 
+    /// Opens the stream as a standby whose events Raft's log makes durable and commits. The leader decides on
+    /// its retention.
     fn open_stream(&self) -> io::Result<Stream> {
         self.options
             .clone()
@@ -291,7 +312,8 @@ impl Site {
     fn restart(&self, first: Sequence, report: &mut dyn FnMut(Line)) -> io::Result<()> {
         let stored = self.checkpoint()?;
         let was_blank = self.has_nothing_to_keep(stored.replica)?;
-        // Whatever needs space comes before the old stream moves, so that a full disk doesn't cost the vote.
+        // Create the new files before the old stream moves. If the disk is full, this then fails while the
+        // old replica is still in place, and can still vote.
         self.prepare_next(first, &stored)?;
         if was_blank {
             let aside = move_aside(&self.directory)?;
@@ -303,7 +325,8 @@ impl Site {
         self.move_next_into_place(&aside, stored.replica)
     }
 
-    /// Whether the stream is blank, and the logs of other ids than `replica` have no events for it.
+    /// Whether the stream has no data that is worth keeping, and no former log has events for it.
+    /// `replica` is the current id.
     fn has_nothing_to_keep(&self, replica: ReplicaId) -> io::Result<bool> {
         let stream = self.open_stream()?;
         Ok(is_blank(&stream) && self.salvage_logs(replica, stream.committed())?.is_none())
@@ -322,10 +345,12 @@ impl Site {
 
     /// Undoes or finishes an interrupted [`restart`](Self::restart), if there is one.
     fn resume_restart(&self, report: &mut dyn FnMut(Line)) -> io::Result<()> {
-        // After the old stream has moved aside, the application may have created an empty directory here.
+        // Check for files, and not for the directory: after the old stream has moved aside, the application
+        // may have created an empty directory here.
         let is_stream_in_place = has_entries(&self.directory)?;
         if is_stream_in_place {
-            // Undo the restart. This replica may vote again, and a prepared one would keep the older vote.
+            // Undo the restart. The old replica may vote again, and the prepared replica, which has a copy of
+            // its earlier vote, would forget the new one.
             return self.discard_next();
         }
         self.finish_restart(report)
@@ -352,7 +377,7 @@ impl Site {
         report: &mut dyn FnMut(Line),
     ) -> io::Result<()> {
         let finished = "finished an interrupted replacement of this server's replica";
-        // A stream that doesn't open may have events.
+        // Keep a stream that doesn't open, because it may have events.
         let was_blank = self.at(aside.to_owned()).has_nothing_to_keep(replica).unwrap_or(false);
         if was_blank {
             report(Line::Change(finished.to_owned()));
@@ -368,14 +393,16 @@ impl Site {
         if !prepared.directory.try_exists()? {
             return Ok(());
         }
-        // The restart may have given it the log already, before an operator moved the old stream back.
+        // The restart may have moved the log into the prepared replica already, if an operator has moved the
+        // old stream back since. That log must not be removed.
         self.take_log_back(&prepared)?;
         fs::remove_dir_all(&prepared.directory)
     }
 
     /// Moves the log from a prepared replica back to this one, if only the prepared one has it.
     fn take_log_back(&self, prepared: &Self) -> io::Result<()> {
-        // The prepared replica's checkpoint names the log too, but it may be damaged or missing.
+        // Find the log by listing the directory, because the checkpoint that names it may be damaged or
+        // missing.
         for moved_log in prepared.try_logs()? {
             let name = moved_log.file_name().expect("a listed directory has a name");
             let own_log = self.raft().join(name);
@@ -420,13 +447,13 @@ impl Site {
     /// the vote of `stored`.
     fn create_empty(&self, directory: &Path, first: Sequence, stored: &Checkpoint) -> io::Result<()> {
         let empty = self.at(directory.to_owned());
-        // Create `replica.json` and the empty stream.
+        // `read` creates the missing `replica.json`, and `open` creates the empty stream.
         NatsCheckpoint::read(directory, self.key.id).map_err(io::Error::other)?;
         drop(self.options.clone().first_sequence(first).open(directory).map_err(io::Error::other)?);
         files::create_directories(&empty.raft())?;
         if stored.applied.last.is_some() {
-            // The new stream lacks what the applied entries have written, so mark it as partial. Only a
-            // catch-up makes it whole.
+            // The new stream lacks what the applied entries have written, so create the file that marks it as
+            // partial. The mark stays until the replica has copied the stream's files from the leader.
             files::replace(&empty.partial_path(), b"")?;
         }
         empty.inherit_checkpoint(stored)
@@ -459,6 +486,8 @@ impl Store {
         self.commit_all_entries(site).await?;
         self.switch_to_history(site, history, term, name);
         tracing::debug!(group = site.key.name, ?history, "beginning a history alone");
+        // So far, the new history is only in memory. `end_catch_up` stores it in a checkpoint, and removes
+        // any mark that the stream is partial.
         self.machine.unblock(Shared::end_catch_up).await
     }
 
@@ -495,7 +524,9 @@ impl Store {
         if let Some(known_end) = self.salvaged {
             // `self.salvaged` only says where those events end, so read the former logs again.
             let salvaged = site.unblock(move |site| site.salvage_logs(replica, committed)).await?;
-            // A disk's read error looks like damage, but may pass. The next opening finds out what is left.
+            // Fail if fewer events are found than when the replica was opened, and don't drop the others yet.
+            // A disk's read error looks like damage, but may be temporary. The next opening finds out what is
+            // left.
             let Some(salvaged) = salvaged.filter(|it| it.end >= known_end) else {
                 return Err(io::Error::other("some events in its former Raft log can no longer be read"));
             };
@@ -513,6 +544,7 @@ impl Store {
     /// Closes the files, after openraft has stopped. `release` takes the stream from the application.
     pub(crate) fn close(self, release: impl FnOnce()) {
         let Self { stream, machine, .. } = self;
+        // Let the stream close without waiting for Raft to commit its remaining events.
         machine.stream.detach();
         let has_uncommitted_events = stream.next_sequence() > stream.committed();
         if has_uncommitted_events {
@@ -522,7 +554,8 @@ impl Store {
         release();
         // If the checkpoint fails, the next start only applies more entries.
         let _ = machine.checkpoint();
-        // Nothing may write the checkpoint from now on.
+        // Nothing may write the checkpoint from now on, because the file belongs to whoever opens the replica
+        // next. With `None` here, every attempt fails.
         *lock(&machine.stored) = None;
         machine.log.wal().close();
         drop(lock(&machine.source).take());

@@ -1,4 +1,9 @@
 //! The loop that feeds an in-memory agent the messages of the ring.
+//!
+//! A *control message* is a command for one agent, such as `Pause`, that travels through the ring. An
+//! *urgent* message may be handled before the earlier ones that still wait. The ring's `notes` say which
+//! messages are control messages, urgent, or sampled for latency, and are unrelated to a stream's notes. The
+//! *outbox* has the messages that the agent has published while their ring was full.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -85,6 +90,7 @@ pub(crate) fn handle_messages<M: MessageType, A: Agent<M>>(
             }
             Found::Nothing => {
                 was_last_poll_busy = false;
+                // Only this loop flushes the outbox, so wait only briefly while messages are left in it.
                 poller.wait_within(if is_outbox_empty { LONGEST_WAIT } else { OUTBOX_PAUSE });
             }
             Found::Closed => break,
@@ -119,10 +125,12 @@ impl<'a, M: MessageType, A: Agent<M>> Feed<'a, M, A> {
     fn restore(place: &'a mut Place<M>, agent: &'a mut A) -> Result<Self, BoxError> {
         // If nothing is saved yet, ask the agent: `save` returns `None` if it has no state.
         let has_state = place.state.is_some() || agent.save().is_some();
+        // This fails if an agent with state shares its messages among its workers by load.
         place.route.check(has_state)?;
         if let Some(state) = &place.state {
             agent.load(state)?;
         }
+        // An agent with upstream agents may miss messages, because it doesn't get their dead letters.
         let has_upstream = !place.before.is_empty();
         let gets_all_in_order = !has_upstream && place.route.takes_all() && place.overtaking.is_none();
         Ok(Self { place, agent, gets_all_in_order, has_state, since_saved: 0 })
@@ -133,6 +141,7 @@ impl<'a, M: MessageType, A: Agent<M>> Feed<'a, M, A> {
     fn handle_batch(&mut self, poller: &mut AgentPoller<M>) -> Result<Found, BoxError> {
         let shared = Arc::clone(&self.place.shared);
         let has_dead_letter_to_report = self.place.dead.is_some();
+        // A simple agent needs no checks for most messages, so `deliver` can take its fast path.
         let is_simple = self.gets_all_in_order && !self.has_state && !has_dead_letter_to_report;
         let mut batch = self.new_batch(&shared);
         batch.handle_urgent(poller)?;
@@ -179,7 +188,9 @@ impl<'a, M: MessageType, A: Agent<M>> Feed<'a, M, A> {
     #[inline]
     fn end_batch(&mut self, control: Option<(Sequence, Control)>) -> Option<End> {
         self.place.shared.progress.end_batch();
+        // Forget which messages this worker has claimed from the other workers. None of them comes again.
         self.place.route.settle();
+        // `Resume` needs no action here, because a paused agent blocks below, and is woken directly.
         match control {
             None | Some((_, Control::Resume)) => None,
             Some((sequence, Control::Pause)) => {
@@ -187,6 +198,7 @@ impl<'a, M: MessageType, A: Agent<M>> Feed<'a, M, A> {
                 None
             }
             Some((_, Control::Drain)) => Some(End::Stop),
+            // The new agent continues from the state that is saved here.
             Some((_, Control::Reload)) => {
                 self.place.state = self.agent.save();
                 Some(End::Reload)
@@ -251,7 +263,8 @@ impl<M: MessageType, A: Agent<M>> Batch<'_, M, A> {
     /// may overtake.
     fn overtake(&mut self, message: &M, sequence: Sequence, position: Sequence) -> Result<(), BoxError> {
         // Now that this message is visible, so are the notes of all earlier messages. One of those may turn
-        // out to be urgent too, or to be a control message for this agent.
+        // out to be urgent too, or to be a control message for this agent. It then comes first, and
+        // `handle_urgent` chooses again.
         let is_still_next = self.place.next_urgent(position) == Some(sequence);
         if !is_still_next {
             return Ok(());
@@ -275,6 +288,7 @@ impl<M: MessageType, A: Agent<M>> Batch<'_, M, A> {
         Ok(if is_urgent_waiting { ControlFlow::Break(()) } else { flow })
     }
 
+    /// Passes a message to the agent without any checks, and counts it if the agent succeeds.
     #[inline(always)]
     fn handle(&mut self, message: &M, sequence: Sequence) -> Result<(), BoxError> {
         self.handled.progress.begin_message(sequence);

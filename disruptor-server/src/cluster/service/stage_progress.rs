@@ -33,11 +33,12 @@ type StoredState = (String, Sequence, Vec<u8>);
 /// Lists the state of each consumer group, like [`STATES_NOTE`].
 const GROUPS_NOTE: &str = "outputs-groups";
 
-/// Stores the groups of a service's outputs in the service's log, if they have changed.
+/// Stores the consumer groups of a service's outputs in the service's log, if they have changed.
 pub(crate) fn export_groups(log: &Stream, outputs: &Pipeline) -> Result<(), BoxError> {
-    // Otherwise an older state could overwrite a newer one.
+    // Several threads export. Without this lock, one that has read an older state could store it last.
     static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
     let _guard = lock(&ONE_AT_A_TIME);
+    // Only the leader runs the stages of the outputs.
     if !outputs.runs_stages() {
         return Err("this server no longer leads the service".into());
     }
@@ -47,11 +48,12 @@ pub(crate) fn export_groups(log: &Stream, outputs: &Pipeline) -> Result<(), BoxE
     save(log, GROUPS_NOTE, &mut stored, groups)
 }
 
-/// Removes the notes with the progress of the outputs' stages from a local log, where an undone conversion
-/// may have left them. The stages may have advanced since, and the next leader would rewind them to the old
-/// positions in the notes.
+/// Removes the notes with the progress of the outputs' stages, before a local log is converted to a
+/// replicated one. An earlier conversion that was undone may have left such notes. The stages may have
+/// advanced since, and the next leader would rewind them to the old positions in the notes.
 pub(in crate::cluster) fn forget_progress(log: &Stream) -> Result<(), Error> {
     for note in [PROGRESS_NOTE, STATES_NOTE, GROUPS_NOTE] {
+        // A stream stores a note as a consumer with this name.
         log.remove_consumer(&format!("_note-{note}"))?;
     }
     Ok(())
@@ -77,6 +79,7 @@ impl StageProgress {
     /// Stores the progress of this server's stages in the log, if it has changed.
     pub(super) fn export(&mut self, log: &Stream, outputs: &Stream) -> Result<(), BoxError> {
         let mirror = Mirror::new(outputs);
+        // `saves` grows whenever a state or a note of the outputs is saved. Read them again only if it has.
         let saves = mirror.saves();
         let has_new_states = self.saves != Some(saves);
         // Read the saved states before the positions, so that no exported state is ahead of its stage's
@@ -92,7 +95,8 @@ impl StageProgress {
     }
 
     /// Applies the leader's progress to this server's stages, which must not be running: the positions and
-    /// saved states that have changed since the last copy, and all groups.
+    /// saved states that have changed since the last export or import, and all consumer groups. `stages` has
+    /// the names of this server's stages.
     pub(super) fn import(
         &mut self,
         log: &Stream,
@@ -164,6 +168,7 @@ fn save<T: Serialize + PartialEq>(
     Ok(())
 }
 
+/// Returns the list in a note of the log, or an empty list if there is no such note.
 fn load<T: DeserializeOwned>(log: &Stream, note: &str) -> Result<Vec<T>, BoxError> {
     match log.note(note)?.as_deref() {
         None => Ok(Vec::new()),

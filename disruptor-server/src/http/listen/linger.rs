@@ -55,7 +55,8 @@ impl Unread {
     }
 
     /// Wraps a request's body, so that its input counts as unread until the body has been read to its end.
-    /// With `may_skip`, a body that is dropped earlier is kept for [`take_dropped`](Self::take_dropped).
+    /// `may_skip` allows the server to read and discard the rest if the handler drops the body earlier. That
+    /// rest is then kept for [`take_dropped`](Self::take_dropped).
     pub(super) fn watch(&self, body: Incoming, may_skip: bool) -> Body {
         self.set(!body.is_end_stream());
         Body::new(Watched { body: Some(body), may_skip, unread: self.clone() })
@@ -79,6 +80,7 @@ impl Unread {
     }
 }
 
+/// A request's body that clears `unread` once it has been read to its end.
 struct Watched {
     /// `None` only while this is dropped.
     body: Option<Incoming>,
@@ -88,6 +90,8 @@ struct Watched {
 
 impl Drop for Watched {
     fn drop(&mut self) {
+        // The handler hasn't read the whole body. Keep the rest, so that the server can read and discard it,
+        // and then use the connection for another request.
         if self.may_skip && self.unread.get() {
             *lock(&self.unread.0.dropped) = self.body.take();
         }
@@ -104,6 +108,7 @@ impl HttpBody for Watched {
     ) -> Poll<Option<hyper::Result<Frame<Bytes>>>> {
         let Some(body) = &mut self.body else { return Poll::Ready(None) };
         let frame = ready!(Pin::new(body).poll_frame(context));
+        // The last frame counts as the end too, because a reader needn't poll again to get `None`.
         if frame.is_none() || self.is_end_stream() {
             self.unread.set(false);
         }
@@ -125,6 +130,7 @@ pub(super) async fn discard_input(mut socket: Socket, app: &App) {
     // An error means that the client has already disconnected, which the first read reports too.
     let _ = socket.shutdown().await;
     let mut stops = app.stops();
+    // `pause` is the field of the setting `read_timeout`.
     let read_timeout = app.settings().limits.pause.0;
     tokio::select! {
         _ = timeout(read_timeout, read_until_silent(&mut socket, IDLE_TIMEOUT)) => return,

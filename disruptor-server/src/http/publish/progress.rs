@@ -33,6 +33,7 @@ pub(super) struct Progress {
 }
 
 impl Progress {
+    /// Counts events that are now committed. `sequence` is that of the last one.
     pub(super) fn add(&mut self, sequence: i64, sent: &Sent) {
         self.sequence = sequence;
         self.events += sent.events;
@@ -46,15 +47,15 @@ impl Progress {
 
     /// Records in a failure how many events were stored despite the failure.
     pub(super) fn fail(self, failure: ApiError) -> ApiError {
-        // If the key is rejected before anything new is stored, the counted events belong to the earlier
-        // request with that key, so none are reported.
+        // Report no events if the idempotency key is rejected before this request has stored any. The counted
+        // events then belong to the earlier request with that key.
         let is_wholly_refused = failure.has_code(Code::IdempotencyKeyReused) && !self.has_new;
         if is_wholly_refused { failure } else { failure.stored_before(self.events) }
     }
 }
 
 /// Waits until the receipt's event is committed, and returns its sequence. A failure says how many events of
-/// the receipt's batch are stored.
+/// the receipt's batch are stored. `is_idempotent` says whether a retry of the request would be deduplicated.
 pub(super) async fn committed(
     hosted: &Hosted,
     receipt: &Receipt,
@@ -66,6 +67,8 @@ pub(super) async fn committed(
         let waited = tokio::time::timeout(REPLICATION_TIMEOUT, receipt.committed()).await;
         waited.unwrap_or(Err(CommitError::Timeout))
     } else {
+        // This needs no timeout, because it returns `Timeout` itself if the journal has failed and can't be
+        // opened again.
         receipt.committed_unless_broken().await
     };
     result.map_err(|error| {
@@ -76,7 +79,8 @@ pub(super) async fn committed(
 
 /// Returns the failure that tells a client whether it may send the events again.
 fn explain_failed_commit(error: CommitError, is_replicated: bool, is_idempotent: bool) -> ApiError {
-    // After any other error, such as a closed stream, the events may still be committed.
+    // Only `Lost` proves that the events aren't stored. After any other error, such as a closed stream, they
+    // may still be committed.
     let is_certainly_lost = error == CommitError::Lost;
     let failure = if is_replicated && error == CommitError::Timeout {
         ApiError::later("replication timed out; the event may still be committed")
@@ -88,7 +92,7 @@ fn explain_failed_commit(error: CommitError, is_replicated: bool, is_idempotent:
     if is_retry_safe {
         return failure;
     }
-    // A retry could store the events twice. Clients don't retry an unknown outcome.
+    // A retry could store the events twice, so report an unknown outcome, which clients don't retry.
     failure.into_unknown_outcome().help("the events may be stored: look for them before you send them again")
 }
 

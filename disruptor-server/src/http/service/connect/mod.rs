@@ -1,5 +1,9 @@
 //! Many calls and queries in flight on one WebSocket. `docs/reference/protocol.md` describes the protocol.
 //!
+//! The client's first frame is the *hello*, and the server responds with the *welcome*. The client numbers
+//! its calls, so that it can send them again after a reconnect. The setting `read_timeout` is `limits.pause`
+//! here.
+//!
 //! | module | purpose |
 //! |---|---|
 //! | `socket` | messages within the memory budget, and the closing handshake |
@@ -61,7 +65,7 @@ const READER_CREDIT: usize = 64;
 /// of its calls gets this error.
 type CallsOrForbidden = Result<Box<dyn Calls>, ApiError>;
 
-/// What stays the same while a client is connected.
+/// What stays the same while a client is connected. This peer is the client, and not a server of the cluster.
 struct Peer {
     app: Shared,
     service: Arc<ServiceHost>,
@@ -73,7 +77,7 @@ struct Peer {
 }
 
 impl Peer {
-    /// Converts the error of a call, or of the whole connection.
+    /// Converts the error of a call, or of the whole connection, into the error that the client gets.
     fn failure(&self, error: impl Into<RequestError>) -> ApiError {
         // The messages for HTTP refer to the Idempotency-Key, which these calls don't have, so replace them.
         let failure = match error.into() {
@@ -91,7 +95,8 @@ impl Peer {
 
     /// Converts the error with which the service ends an open connection.
     fn interruption(&self, error: CallError) -> End {
-        // If the service works, `Recovering` means only that the client must connect again.
+        // The service also returns `Recovering` when it has merely ended this connection. So unless it has an
+        // outage, tell the client to connect again, and not that the service is recovering.
         if error == CallError::Recovering && self.service.outage().is_none() {
             let detail = "a failover, a recovery, the end of the session or a newer connection of this \
                           client has ended the connection";
@@ -110,11 +115,15 @@ impl Peer {
         Hello { client, caller: Some(identity.clone()), ..hello }
     }
 
+    /// Returns the size of the largest WebSocket message that the client may send. It has room for the
+    /// largest body with its frame, and is never below the protocol's minimum.
     fn max_message_bytes(&self) -> usize {
         self.max_body_bytes + wire::MIN_MESSAGE_BYTES
     }
 }
 
+/// Returns the error for a call that has the number of an earlier call, but another input. `sequence` is that
+/// of the earlier call in the log.
 fn reused_number(sequence: i64) -> ApiError {
     let detail = format!("the call's number belongs to call {sequence}, which has a different input");
     ApiError::new(StatusCode::UNPROCESSABLE_ENTITY, detail)
@@ -152,6 +161,7 @@ pub(in crate::http) async fn connect(
     let account = app.memory.account(&pipeline).with_client(caller.address);
     let memory = app.memory.client(caller.address).try_reserve(Use::Connections, socket::BASE_BYTES);
     let memory = memory.ok_or_else(|| refuse(&app, "the server has no memory for another connection now"))?;
+    // A client without the role `write` may still connect and query. Only its calls get this error.
     let may_call = access.require(Role::Write);
     let identity = access.caller();
     let max_request_bytes = max_request_bytes(&app, &pipeline, caller);
@@ -197,8 +207,8 @@ async fn serve(peer: &Peer, socket: &mut Socket, may_call: Result<(), ApiError>)
     let credit = write_welcome(peer, socket, &inbox, &calls);
     let silence = write_session_state(peer, socket, &inbox, &calls);
     let _counted = peer.service.count_connection();
-    // The exchange checks for a shutdown only when it is polled. `stopped` makes that happen: it still holds
-    // this task's waker from the `select!` above.
+    // The exchange checks for a shutdown only when it is polled, so a shutdown must wake this task. `stopped`
+    // does that: it isn't awaited again, but still holds this task's waker from the `select!` above.
     let mut exchange = Exchange::new(peer, socket, inbox, calls, credit, silence);
     let end = poll_fn(|context| exchange.poll(context)).await;
     if matches!(end, End::Failed(_)) {
@@ -229,6 +239,8 @@ async fn accept_hello(
 /// Appends the welcome to the outgoing message. Returns the credit that it grants, which is how many calls
 /// may be unacknowledged.
 fn write_welcome(peer: &Peer, socket: &mut Socket, inbox: &Inbox, calls: &CallsOrForbidden) -> usize {
+    // `sequence` precedes all new calls of this connection in the log. The client needs it for a later hello,
+    // to say after which entry its unanswered calls can be.
     let (credit, sequence) = match calls {
         Ok(calls) => (calls.credit(), calls.sequence()),
         // A client that may only query has no calls in the log, and -1 precedes every entry.
@@ -247,14 +259,19 @@ fn write_welcome(peer: &Peer, socket: &mut Socket, inbox: &Inbox, calls: &CallsO
 /// Appends the state of the client's session, if it has one, to the outgoing message. Returns how long each
 /// side may be silent, which depends on that session.
 fn write_session_state(peer: &Peer, socket: &mut Socket, inbox: &Inbox, calls: &CallsOrForbidden) -> Silence {
+    // The hello may limit how long the server is silent. Only a session adds a limit for the client.
     let mut silence = Silence::asked_by(inbox.extension);
     let Ok(calls) = calls else { return silence };
     match calls.session() {
         SessionState::None => {}
         SessionState::Open(session, grace) => {
+            // `grace` is how long the session outlasts a lost connection. This derives the client's limit
+            // from it, and stores that limit in `silence`.
             let allowed = silence.allow_client(grace, peer.app.settings().limits.pause.0);
             let silence_millis = u32::try_from(allowed.as_millis()).unwrap_or(u32::MAX);
             Frame::Session { session: session.into(), silence_millis }.encode(socket.outgoing());
+            // The client sees only whole messages, so on a slow link it would mistake a large one for
+            // silence.
             socket.keep_messages_small();
         }
         SessionState::Closed(ending) => exchange::closed(ending).encode(socket.outgoing()),
@@ -290,6 +307,8 @@ enum Attempt {
 /// Tries once to open the client's connection to the service.
 async fn try_open(peer: &Peer, hello: &Hello) -> Attempt {
     let backend = &peer.service.backend;
+    // `connect` waits until the calls of this client's earlier connection are processed or lost. `doubt`
+    // completes only if this server can't confirm that it still leads.
     let waited = tokio::select! {
         waited = tokio::time::timeout(SERVICE_TIMEOUT, backend.connect(hello.clone())) => waited,
         // A session must not spend its grace period waiting for a server that may no longer lead.
