@@ -46,6 +46,7 @@ impl From<bytes::TryGetError> for Refused {
 }
 
 impl Traffic {
+    /// Counts a packet that was rejected for this reason.
     pub(super) fn refuse(&mut self, reason: Refused) {
         let count = match reason {
             Refused::Unreadable => &mut self.unreadable,

@@ -4,6 +4,10 @@
 //! engine, the outputs of all messages before the stored position are already committed. Replaying those
 //! messages therefore publishes nothing. Outputs of later messages may already be in the log. They are
 //! recognized by their ids, `agent/NAME/CAUSE/INDEX`.
+//!
+//! An output's *cause* is the sequence of the message that the agent was handling, and its *index* is its
+//! number among the outputs of that cause. Its *root* is the first message in the chain of causes. The
+//! *outbox* holds up to `room` outputs while the ring is full.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -96,8 +100,9 @@ impl<M: MessageType> Output<M> {
         self.is_excused = false;
     }
 
-    /// Ends a failed attempt at a message. The returned `Failure` says whether the message itself is at
-    /// fault.
+    /// Ends a failed attempt at a message. Returns `Failure::Wait`, which is retried without limit, if
+    /// publishing failed for a reason that has nothing to do with the message (`is_excused`). Otherwise
+    /// returns `Failure::Attempt`, which counts towards making the message a dead letter.
     pub(super) fn fail(&mut self, reason: String) -> Failure {
         self.record_failed_outputs();
         let reason = self.explain_full_outbox(reason);
@@ -107,6 +112,7 @@ impl<M: MessageType> Output<M> {
 
     /// Records how many outputs the current cause has had, so that its retry doesn't publish them again.
     fn record_failed_outputs(&mut self) {
+        // There is no current cause if the agent has published nothing since its start or its last failure.
         let has_current_cause = self.cause >= 0;
         if !has_current_cause {
             return;
@@ -123,7 +129,8 @@ impl<M: MessageType> Output<M> {
         self.cause = -1;
     }
 
-    /// If the outbox is full, replaces the text of `PublishError::Full` with one that names the fix.
+    /// Returns `reason`, the text of the handler's error. If the outbox is full and `reason` quotes
+    /// `PublishError::Full`, that quote is replaced with a text that names the fix.
     fn explain_full_outbox(&self, reason: String) -> String {
         if self.outbox.len() < self.room {
             return reason;
@@ -153,6 +160,7 @@ impl<M: MessageType> Output<M> {
             self.cause = cause;
             self.index = 0;
         }
+        // The publisher leaves the message in its `Option` after an error, so that it can go to the outbox.
         let mut message = Some(message);
         if !self.was_published_before() {
             self.publish_or_queue(&mut message, root, due)?;
@@ -224,6 +232,7 @@ impl<M: MessageType> Output<M> {
         if self.outbox.is_empty() { Ok(true) } else { self.flush_outbox() }
     }
 
+    /// Publishes the outbox's messages in order. Returns false if the ring fills up first.
     fn flush_outbox(&mut self) -> Result<bool, PublishError> {
         while let Some(mut waiting) = self.outbox.pop_front() {
             let agent = Arc::clone(&self.agent);
@@ -242,7 +251,8 @@ impl<M: MessageType> Output<M> {
         Ok(true)
     }
 
-    /// Keeps the receipt of the last output, which also stands for the earlier outputs in the same journal.
+    /// Keeps the receipt of the last output. Its commit shows that the earlier outputs are committed too,
+    /// unless the journal has been reopened in between. In that case, this waits for the previous receipt.
     fn remember(&mut self, receipt: Receipt) {
         let from_before_reopening = self.last_receipt.take_if(|it| it.is_of_other_journal(&receipt));
         if let Some(previous) = from_before_reopening {
@@ -256,7 +266,8 @@ impl<M: MessageType> Output<M> {
         self.has_lost
     }
 
-    /// Waits until all outputs are committed. If some are lost, their causes must be redelivered.
+    /// Waits until all outputs are committed. If some are lost, this returns `Failure::Rewind`, so that the
+    /// supervisor redelivers the messages from the stored position on, which publishes those outputs again.
     pub(super) fn sync(&mut self, stream: &StreamCore) -> Result<(), Failure> {
         while !self.try_settle_outputs()? {
             // When stopping, don't wait for a disk that can't be written.
@@ -290,8 +301,9 @@ impl<M: MessageType> Output<M> {
         true
     }
 
-    /// Makes sure that `in_log` knows the existing outputs of the messages from `position` on. The log is
-    /// read the first time, and again after the journal has lost outputs.
+    /// Prepares for a start of a durable agent at `position`. It makes sure that `in_log` has the outputs
+    /// that the messages from there on have already published, so that they aren't published twice. The log
+    /// is read the first time, and again after the journal has lost outputs.
     pub(super) fn restart(&mut self, stream: &StreamCore, position: Sequence) -> Result<(), Failure> {
         if self.has_reported_loss() {
             self.forget_outputs();
@@ -339,8 +351,8 @@ impl<M: MessageType> Output<M> {
         };
         let mut events = journal.follow(position.max(journal.first_sequence()?))?;
         let mut found = BTreeSet::new();
-        // Read the end of the log only once, because publishers may be faster than this loop. Messages that
-        // are added later can't be outputs of an earlier run.
+        // Read the end of the log only once, or fast publishers could keep this loop from ending. Messages
+        // that are added later can't be outputs from before the agent's start.
         let end = stream.next_sequence();
         while events.next_sequence() < end
             && let Some(stored) = events.next_event()?

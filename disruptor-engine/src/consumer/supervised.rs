@@ -28,6 +28,7 @@ impl Consumer {
     #[inline]
     pub(crate) fn read_next(&mut self, named: &Named) -> Result<Option<Found>, ConsumeError> {
         let sequence = self.next;
+        // From `limit` on, events aren't readable yet, or an upstream consumer hasn't handled them.
         if self.limit() <= sequence {
             return Ok(None);
         }
@@ -45,11 +46,14 @@ impl Consumer {
             Some(_) => return Found::Rejected,
             None => {}
         }
+        // A timer holds an event that is published later, so consumers skip the timer itself. An event is
+        // withheld if an upstream consumer has rejected or dead-lettered it.
         let is_timer = self.batch.get(sequence).is_some_and(Event::is_timer);
         if is_timer || named.withheld_by(sequence).is_some() { Found::Withheld } else { Found::Event }
     }
 
-    /// Makes an earlier event the current one again, so that it can be rejected or dead-lettered.
+    /// Makes an earlier event the current one again, so that it can be rejected or dead-lettered. The current
+    /// event is the one before `next`, so this moves `next` back, and the caller must restore it afterwards.
     pub(crate) fn revisit(&mut self, sequence: Sequence) -> Result<(), ConsumeError> {
         self.next = sequence;
         self.load()?;
@@ -57,8 +61,10 @@ impl Consumer {
         Ok(())
     }
 
-    /// Closes the consumer's files, and frees its batch unless the batch contains the next event.
+    /// Closes the consumer's files, and frees its batch unless the batch contains the next event. The
+    /// supervisor calls this before it gives up its thread. The files are opened again on demand.
     pub(crate) fn release(&mut self) {
+        // `follow` is the reader of the journal's files.
         self.follow = None;
         if self.batch.get(self.next).is_none() {
             self.batch = Default::default();

@@ -1,4 +1,14 @@
 //! One named consumer: its position, its outcomes and its saved state.
+//!
+//! | term | meaning |
+//! |---|---|
+//! | exception | An event that the consumer has rejected or dead-lettered. Only these outcomes are stored |
+//! | note | It is stored as the saved state of a consumer that has no position |
+//! | changes | A note with what has changed in a consumer group since its whole state was saved |
+//! | slots | Two files to which a group's state or changes are saved in turn. They aren't a ring's slots |
+//! | witness | An empty file beside a file. If that file goes missing, the witness shows that it existed |
+//! | fence | It makes writes fail once the stream has been closed and then opened again |
+//! | findings | The stream's record of damaged files |
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -77,7 +87,8 @@ impl Named {
         let snapshot = read_snapshot_sequence(&directory, slots.as_ref())?;
         let creation_may_be_unfinished = !is_new && position.is_none() && snapshot.is_none();
         if creation_may_be_unfinished {
-            // A crash may have come before the name of the consumer's last file was synced.
+            // The process that created the consumer may have crashed before it synced the consumer's
+            // directory. Sync it now, so that the names of its files survive a power failure.
             files::sync_parent(&directory.join(POSITION)).map_err(Error::io("sync", &directory))?;
         }
         let upstream = all_upstream(&before);
@@ -118,6 +129,7 @@ impl Named {
     /// Returns the position with its counts, or `None` if the consumer has never started.
     pub(crate) fn counts(&self) -> Option<(Sequence, Counts)> {
         let counts = lock(&self.counts);
+        // The position can move without the counts. `fit` adds the difference to `uncounted`.
         self.position().map(|position| (position, counts.fit(position)))
     }
 
@@ -134,8 +146,9 @@ impl Named {
         self.fence.guard(|| lock(&self.exceptions).add(sequence, outcome))
     }
 
-    /// Encodes about `max_bytes` of the outcomes in `from..limit` for a replica. Returns the records and the
-    /// sequence at which they end, or `None` if the consumer has never started.
+    /// Encodes about `max_bytes` of the exceptions in `from..limit` for a replica, followed by the counts if
+    /// those apply. Returns the records, and the sequence up to which they are complete. Returns `None` if
+    /// the consumer has never started.
     pub(crate) fn export(
         &self,
         from: Sequence,
@@ -147,6 +160,7 @@ impl Named {
         let (mut records, end) = lock(&self.exceptions).records(from, handled_end, max_bytes);
         // The counts cover all events below the position, so they don't fit records that end earlier.
         let reaches_position = end == position;
+        // If every event is `uncounted`, the counts say no more than the position.
         let has_counted_events = counts.uncounted < counts.total();
         if reaches_position && has_counted_events {
             records.extend(outcome::encode_counts(position, &counts));
@@ -154,7 +168,8 @@ impl Named {
         Some((records, end))
     }
 
-    /// Applies what [`export`](Self::export) returned on the leader.
+    /// Applies what [`export`](Self::export) returned on the leader: replaces the exceptions from `from` on,
+    /// and moves the position. The counts are replaced too, if the records include the leader's.
     pub(crate) fn import(&self, from: Sequence, position: Sequence, records: &[u8]) -> Result<(), Error> {
         let leader_counts = self.fence.guard(|| lock(&self.exceptions).replace(from, records))?;
         match leader_counts {
@@ -177,7 +192,8 @@ impl Named {
         self.fence.guard(|| {
             let mut exceptions = lock(&self.exceptions);
             exceptions.sync(position)?;
-            // The last exception's sequence is stored too, so that damage to their file can be detected.
+            // `witness` returns the sequence of the last exception below the position. It is stored too, so
+            // that damage to the file of exceptions can be detected.
             let last_outcome = exceptions.witness(position);
             drop(exceptions);
             files::point("position.store");
@@ -238,7 +254,8 @@ impl Named {
                 self.distrust_state(&damage);
                 false
             }
-            // The state may still be loaded later, and then its sequence counts.
+            // Any other error, such as a failed read, doesn't show damage. A later load may succeed, so trust
+            // the sequence.
             Err(_) => true,
         }
     }
@@ -252,7 +269,8 @@ impl Named {
         }
     }
 
-    /// Reports a damaged state. Its true sequence is unknown, so retention keeps all events for a replay.
+    /// Reports a damaged state, and treats it as if it included no event. Its true sequence is unknown, and 0
+    /// makes retention keep all events for a replay.
     fn distrust_state(&self, damage: &Error) {
         self.findings.notice(damage);
         // Relaxed: as in `snapshot`.
@@ -266,6 +284,8 @@ impl Named {
     /// Saves a state that includes every event below `next`.
     pub(crate) fn save_snapshot(&self, next: Sequence, state: &[u8]) -> Result<(), Error> {
         let mut slots = lock(&self.saving);
+        // A group or its changes go to the slots, which is faster. Any other state replaces the file
+        // `snapshot`.
         let contents = [&next.to_le_bytes(), state].concat();
         self.fence.guard(|| match &mut *slots {
             Some(slots) => slots.write(&contents),
@@ -292,7 +312,8 @@ impl Named {
         match &loaded {
             Ok(Some(_)) => {}
             Ok(None) => {
-                // Deleting a snapshot is a way to make its consumer start over, so the load still succeeds.
+                // Report it if there was a state whose file has vanished. The load still succeeds, because
+                // deleting that file is a way to make the consumer start over.
                 if let Err(error) = files::check_not_lost(&self.snapshot_path()) {
                     self.findings.notice(&error);
                 }
@@ -310,7 +331,8 @@ impl Named {
         {
             return split_snapshot(self.snapshot_path(), contents);
         }
-        // A replica that ran an earlier version has stored even a group's state in this file.
+        // A group with empty slots gets here too, because a replica that ran an earlier release may have
+        // stored the group's state in `snapshot`.
         load_snapshot(self.snapshot_path())
     }
 
@@ -345,11 +367,12 @@ impl Named {
     }
 
     /// Returns the first event that the consumer may need after a restart, or `None` if it has never started.
-    /// The leader has removed the events below `released`, as in
-    /// [`Options::release_before`](crate::Options::release_before).
+    /// Retention keeps the events from there on. On a standby, `released` says that the leader has removed
+    /// the events below it, as in [`Options::release_before`](crate::Options::release_before).
     pub(super) fn needed(&self, released: Sequence) -> Option<Sequence> {
         let position = self.lowest_position()?;
         let snapshot = self.snapshot();
+        // A state that is older than the position is brought up to date by a replay, which needs its events.
         let resumes_at = snapshot.map_or(position, |next| next.min(position));
         // A consumer that can skip events doesn't need those that the leader has removed.
         let skips_to = if self.can_skip_events(snapshot.is_some()) { released } else { 0 };
@@ -372,12 +395,13 @@ impl Named {
         if self.is_group() {
             return true;
         }
-        // Any other state needs every event to get up to date. A position with the hold prefix keeps events
-        // for a state that is stored elsewhere.
+        // Any other state needs every event to get up to date. A consumer named `_hold-…` can't skip either:
+        // it exists only to keep events for a state that is stored elsewhere.
         !has_saved_state && !self.name.starts_with(HOLD_PREFIX)
     }
 
-    /// Returns the upstream consumer, direct or indirect, that withholds this event.
+    /// Returns the name of a direct or indirect upstream consumer that has rejected or dead-lettered this
+    /// event. Such an event is *withheld*: this consumer doesn't get it.
     pub(crate) fn withheld_by(&self, sequence: Sequence) -> Option<String> {
         self.upstream.iter().find(|it| it.has_exception(sequence)).map(|it| it.name.clone())
     }
@@ -399,7 +423,8 @@ impl Named {
         if has_moved {
             self.store()?;
         }
-        // Move the state last. After a crash before this point, it still shows that a rollback is needed.
+        // Move the state aside last. After a crash before this point, the state is still ahead of the events,
+        // which shows that the rollback must be repeated.
         if must_start_over {
             self.move_state_aside()?;
         }
@@ -410,8 +435,8 @@ impl Named {
     /// changed.
     fn move_back_for_replay(&self, events: &Range<Sequence>) -> bool {
         let Some((position, Counts { expired, .. })) = self.counts() else { return false };
-        // The consumer never got the `expired` events. A replay takes them to be the first events of the
-        // stream, so their count is also the sequence after them.
+        // `expired` counts the events that retention removed before the consumer got them. They are taken to
+        // be the stream's first events, so their count is also the sequence at which a replay can begin.
         let end_of_expired = expired.cast_signed();
         let to = events.start.max(end_of_expired).min(events.end);
         let is_ahead = position > to;
@@ -432,7 +457,7 @@ impl Named {
     }
 
     /// Sets an earlier position, and resets the counts, which can't be rolled back. Only the count of
-    /// `expired` events stays, because a replay begins there.
+    /// `expired` events stays, up to the new position, because a later replay begins after those events.
     fn restart_at(&self, position: Sequence, expired: u64) {
         self.advance(position, Counts { expired: expired.min(position.unsigned_abs()), ..Counts::default() });
     }
@@ -440,6 +465,7 @@ impl Named {
     /// Renames the file of the saved state, so that the consumer has no state.
     fn move_state_aside(&self) -> Result<(), Error> {
         let path = self.snapshot_path();
+        // Remove the witness first, or the renamed file would be reported as lost.
         files::remove_witness(&path).map_err(Error::io("move", &path))?;
         files::rename(&path, &path.with_extension("cut")).map_err(Error::io("move", &path))?;
         // Relaxed: the stream is closed, and only this thread uses it.
@@ -469,6 +495,7 @@ fn check_files(directory: &Path, findings: &Findings) -> Result<Option<PathBuf>,
     match flaw {
         Flaw::Lost(error) => Err(error),
         Flaw::Torn(path) => Ok(Some(path)),
+        // A missing or damaged state fails only the loading of that state.
         Flaw::State(_) => Ok(None),
     }
 }
@@ -476,7 +503,8 @@ fn check_files(directory: &Path, findings: &Findings) -> Result<Option<PathBuf>,
 /// Returns the first event that a consumer's saved state doesn't include, if there is a state. If that state
 /// is in the file `snapshot`, this also makes the file's name durable.
 fn read_snapshot_sequence(directory: &Path, slots: Option<&Slots>) -> Result<Option<Sequence>, Error> {
-    // Damage is reported when the group is loaded, so that it doesn't keep the stream from opening.
+    // An error from the slots is ignored here, so that it doesn't keep the stream from opening. It is
+    // reported when the group is loaded.
     if let Some(slots) = slots
         && let Ok(Some(contents)) = slots.read()
         && let Some(next) = contents.first_chunk()
@@ -487,8 +515,8 @@ fn read_snapshot_sequence(directory: &Path, slots: Option<&Slots>) -> Result<Opt
     let path = directory.join(SNAPSHOT);
     let next = files::read_sequence(&path)?;
     if next.is_some() {
-        // The last save may have ended before it had synced the file's name. A power failure would then take
-        // back a state on which this process has acted.
+        // The process may have crashed during the last save, before it synced the directory and added the
+        // witness. Do both now. Otherwise a power failure could undo a state on which this process has acted.
         files::sync_parent(&path).map_err(Error::io("sync", directory))?;
         files::add_witness(&path);
     }

@@ -4,7 +4,8 @@ use disruptor_topology::{Finding, check, parse};
 
 use crate::Error;
 
-/// Parses and checks an order. Returns each consumer's name, with the names of those directly upstream.
+/// Parses and checks an order, such as `< a -> b >`. Returns each consumer's name, with the names of those
+/// directly upstream. A consumer comes after its upstream consumers in the result.
 pub(super) fn read(order: &str) -> Result<Vec<(String, Vec<String>)>, Error> {
     let graph = parse(order).map_err(|findings| wrong_order(order, &findings))?;
     let plan = check(&graph).map_err(|findings| wrong_order(order, &findings))?;

@@ -4,8 +4,11 @@
 //! batch here finds it in the files. That lets the window drop any batch at any time, and keep none while no
 //! consumer is live. Its batches never have a gap between them, so a binary search finds an event.
 //!
-//! With a confirmer, the window also has events that aren't committed yet. Each consumer checks its own limit
-//! before it reads an event.
+//! A consumer is *live* while it reads new batches from memory. The window's *reservation* is its part of the
+//! server's memory budget.
+//!
+//! In a stream whose commits wait for replication, the window also has events that aren't committed yet. Each
+//! consumer checks its own limit before it reads an event.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -58,7 +61,8 @@ impl Batches {
     }
 
     /// Adds a batch at the end. The list must have no gaps, so the old batches are discarded if this one
-    /// doesn't follow them. That happens because batches aren't kept while no consumer is live.
+    /// doesn't follow them. A gap arises if a batch was too large to keep, or came while no consumer was
+    /// live.
     fn append(&mut self, batch: Arc<Batch>) {
         if self.list.back().is_some_and(|last| last.end() != batch.first()) {
             self.clear();
@@ -69,7 +73,7 @@ impl Batches {
     }
 
     /// Evicts the oldest batches until the events fit into `max_bytes`, or only one batch is left. Returns
-    /// the last batch that it has evicted.
+    /// the last batch that it has evicted, so that its buffers can be reused.
     fn evict_beyond(&mut self, max_bytes: usize) -> Option<Arc<Batch>> {
         let mut evicted = None;
         while self.bytes > max_bytes && self.list.len() > 1 {
@@ -85,12 +89,14 @@ impl Batches {
             if self.reservation.try_resize(wanted) {
                 return;
             }
-            // The budget is exhausted, so return some of the reservation along with the evicted batch.
-            // Otherwise the window would keep its current size while others wait for memory.
+            // The budget has no room for a larger reservation. Besides evicting a batch, give some of the
+            // reservation back. Otherwise the window would keep its current size while others wait for
+            // memory.
             self.reservation.resize(self.reservation.bytes().saturating_sub(RESERVATION_STEP_BYTES));
             self.evict_oldest();
         }
-        // At most one small batch is left, which stays even if the budget has no room.
+        // At most one small batch is left. It stays even if the budget has no room, so that live consumers
+        // needn't read each new event from disk. `resize` may exceed the budget.
         let wanted = self.bytes_to_reserve();
         self.reservation.resize(wanted);
     }

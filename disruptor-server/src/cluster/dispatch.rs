@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use super::{Cluster, relay, wire};
 
-/// Responds to the requests that reach the cluster's current backend.
+/// Registers the handler for other servers' requests with the cluster's current backend, Raft or NATS.
 pub(super) fn serve(cluster: &Arc<Cluster>) -> Result<(), disruptor_cluster::Error> {
+    // The cluster owns the backend, so a strong reference in the handler would keep both alive.
     let this = Arc::downgrade(cluster);
     cluster.backend().serve(move |request| match this.upgrade() {
         Some(cluster) => respond(&cluster, request),
@@ -13,6 +14,7 @@ pub(super) fn serve(cluster: &Arc<Cluster>) -> Result<(), disruptor_cluster::Err
     })
 }
 
+/// Returns the response to a request, whose first byte names its kind.
 fn respond(cluster: &Cluster, request: &[u8]) -> Vec<u8> {
     match request {
         [wire::BACKFILL, rest @ ..] => cluster.share_outputs(rest),
@@ -22,7 +24,7 @@ fn respond(cluster: &Cluster, request: &[u8]) -> Vec<u8> {
         [wire::ANNOUNCE, name @ ..] => cluster.act_on_change(name),
         [wire::ALERTS, rest @ ..] => cluster.share_alerts(rest),
         [wire::CHANNELS, rest @ ..] => cluster.receive_messages(rest),
-        // The relay also refuses the kinds that this release doesn't know.
+        // This is `wire::RELAY`, or a kind that this release doesn't know, which `publish_relayed` refuses.
         _ => wire::encode(&cluster.publish_relayed(request)),
     }
 }
@@ -31,11 +33,12 @@ fn respond(cluster: &Cluster, request: &[u8]) -> Vec<u8> {
 fn respond_while_stopping(request: &[u8]) -> Vec<u8> {
     match request {
         [wire::RELAY, ..] => {
+            // A temporary error makes the sending stage try again.
             let is_lasting = false;
             wire::encode(&relay::Response::Err(("it stops".to_owned(), is_lasting)))
         }
-        // Without a body, the other server asks again later. Without even this byte, it would take this
-        // server for an earlier release.
+        // Respond with only the kind's byte, which makes the other server ask again later. An empty response
+        // would tell it that this server runs an earlier release, which has no backfill.
         [wire::BACKFILL, ..] => vec![wire::BACKFILL],
         _ => Vec::new(),
     }

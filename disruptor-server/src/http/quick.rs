@@ -5,6 +5,11 @@
 //! A client may send requests without waiting for their responses. A request starts only once the one before
 //! it has its place in the log, so they are logged in order and still share a sync. Responses keep the same
 //! order.
+//!
+//! A request is *logged* once its events have their sequences in the stream, even if they aren't synced yet.
+//! `queue` has the requests *in flight*, which have started, and whose responses haven't moved to `output`
+//! yet. `gather` makes the connections of one thread share their syncs. `repeats` lets a call to a service
+//! skip the parser and most checks, if an earlier call with the same HTTP head has passed them.
 
 #[cfg(any(test, feature = "_fuzzing"))]
 pub(crate) mod check;
@@ -53,12 +58,13 @@ pub(super) enum Rest {
     Nothing,
 }
 
-/// Serves requests as long as they suit the fast path. The caller must ensure that a server shutdown wakes
-/// this task.
+/// Serves requests as long as they suit the fast path, and returns what is left for the caller to handle. The
+/// caller must ensure that a server shutdown wakes this task.
 pub(super) async fn serve<S>(stream: &mut S, app: &Shared, client: &Client) -> Rest
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
+    // A request's handler calls `on_logged` once the request is logged, which lets the next request start.
     let logged = Logged::default();
     let on_logged = || logged.set(true);
     let pause = app.settings().limits.pause.0;
@@ -80,6 +86,7 @@ where
     };
     let mut gather = Gather::default();
     let mut advance = |gather: &mut Gather, context: &mut Context<'_>| path.advance(gather, context);
+    // `gather` calls `advance`, but may first yield, so that other connections can add events to a sync.
     let ending = poll_fn(|context| gather.poll(context, &mut advance)).await;
     match ending {
         // Copy the bytes instead of passing on the buffer. Hyper's connection keeps what it is given, and the
@@ -87,11 +94,14 @@ where
         Ending::HandOver if !path.input.read.is_empty() => {
             return Rest::Request(Bytes::copy_from_slice(&path.input.read));
         }
+        // There are no bytes for hyper: the client has closed or is idle, or the server stops.
         Ending::HandOver => {}
         // An error means that the client has disconnected.
         Ending::Close => drop(path.stream.shutdown().await),
         Ending::Drop => return Rest::Nothing,
     }
+    // A client that has had several requests in flight may have sent more. The caller must discard those,
+    // because closing a socket with unread input resets the connection, which can destroy the responses.
     if app.is_stopping() && path.queue.has_overlapped() { Rest::Unread } else { Rest::Nothing }
 }
 
@@ -121,16 +131,19 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> FastPath<'a, S> {
         loop {
             self.start_requests(gather, context);
             let has_responses = self.collect_responses(context);
-            // Let the other connections build their responses before this one sends.
+            // If other connections are active, let them build their responses before this one sends.
+            // `gives_way` then schedules this task's wake-up.
             let has_answered_all = has_responses && self.queue.is_empty();
             if has_answered_all && !self.output.is_last && gather.gives_way(context) {
                 return Poll::Pending;
             }
             let was_full = !self.output.has_room();
+            // `is_sent` means that the output is empty. Otherwise the socket is full.
             let is_sent = match self.output.poll_send(self.stream, context) {
                 Poll::Ready(Ok(())) if !self.output.is_last => true,
                 Poll::Pending => false,
-                // A write error means that the client has disconnected.
+                // The last response before a shutdown is sent, or a write error shows that the client has
+                // disconnected.
                 Poll::Ready(_) => return Poll::Ready(Ending::Close),
             };
             // Further requests may start after a response, and further responses may fit after a write.
@@ -138,9 +151,12 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> FastPath<'a, S> {
             if has_responses || has_made_room {
                 continue;
             }
+            // The client is waiting for the server, so no deadline applies. The oldest request wakes this
+            // task.
             if is_sent && !self.queue.is_empty() {
                 return Poll::Pending;
             }
+            // `has_ended` means that the client has closed, or that its next request needs hyper.
             if is_sent && (self.input.has_ended || self.app.is_stopping()) {
                 return Poll::Ready(Ending::HandOver);
             }
@@ -153,12 +169,18 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> FastPath<'a, S> {
     fn start_requests(&mut self, gather: &mut Gather, context: &mut Context<'_>) {
         let Self { app, client, .. } = *self;
         let account = || app.memory.client(client.address);
+        // `poll_turn` polls the newest request until it is logged, and returns whether another may start.
+        // During a shutdown, a request starts only if no other is in flight.
         while !self.output.is_last
             && self.queue.poll_turn(context)
             && (self.queue.is_empty() || !app.is_stopping())
         {
+            // `input.next` holds a parsed request that had to wait. Without one, get a request from the
+            // input.
             if self.input.next.is_none() {
-                // Each request that was parsed has been started, so the flag belongs to the last one.
+                // If the last parsed request is logged, it has passed all checks, so later calls with its
+                // head may skip them. Each parsed request has been started, so `logged` belongs to the last
+                // one.
                 if self.logged.get() {
                     self.repeats.confirm();
                 }
@@ -168,6 +190,8 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> FastPath<'a, S> {
                     break;
                 }
                 let now = Instant::now();
+                // Try the shortcut for a repeated head: `try_call` appends the call to the service's log at
+                // once. `may_overlap` tries to reserve the memory for having several requests in flight.
                 if (self.queue.is_empty() || self.queue.may_overlap(account))
                     && let Some(Repeated { answer, bytes }) =
                         self.repeats.try_call(app, client, &self.input.read, now)
@@ -179,10 +203,13 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> FastPath<'a, S> {
                     gather.count_request();
                     continue;
                 }
+                // Copy the head before `parse` removes it from the buffer. `confirm` above accepts it later.
                 let head = Repeats::head_of(app, &self.input.read);
                 self.input.parse();
                 self.repeats.propose(if self.input.next.is_some() { head } else { None });
             }
+            // If the parser has found no request for the fast path, the next pass reads more, or ends the
+            // loop.
             let Some(next) = self.input.next.take() else { continue };
             let must_wait = !self.queue.is_empty()
                 && (needs_earlier_results(&next.request) || !self.queue.may_overlap(account));
@@ -191,6 +218,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> FastPath<'a, S> {
                 break;
             }
             self.last_request = Instant::now();
+            // This only creates the future. The next `poll_turn` runs it.
             let answer = self.start(next.request, self.last_request);
             let is_logged = false;
             self.queue.push(answer, next.bytes, is_logged);
@@ -203,8 +231,11 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> FastPath<'a, S> {
     fn start(&self, request: Request<Bytes>, now: Instant) -> BoxFuture<'a, Answer> {
         let Self { app, client, on_logged, .. } = *self;
         let route = move |request, caller, access| route(app, caller, access, request, on_logged);
-        // The future has several KiB. This way, it is built in its box instead of being copied there.
+        // `answer` checks the token and the limits, and then calls `route`. `collect` reads the response's
+        // body.
         let answer = async move { collect(answer(app, client, request, now, route).await).await };
+        // The future has several KiB. Allocating the box first lets it be built there, instead of being
+        // copied.
         let boxed = Box::write(Box::new_uninit(), answer);
         Box::into_pin(boxed) as _
     }
@@ -216,7 +247,10 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> FastPath<'a, S> {
         while self.output.has_room()
             && let Some(response) = self.queue.poll_response(context)
         {
+            // During a shutdown, the last outstanding response says `connection: close`, and ends the
+            // connection.
             self.output.is_last = self.queue.is_empty() && self.app.is_stopping();
+            // The time only decides whether the cached `date` header is renewed.
             self.output.push(response, self.last_request);
             has_responses = true;
         }
@@ -228,6 +262,8 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> FastPath<'a, S> {
     #[inline]
     fn poll_deadline(&mut self, is_sent: bool, context: &mut Context<'_>) -> Poll<Ending> {
         let mut deadline = self.last_request + self.pause;
+        // If a part of a request has arrived, the deadline is `MAX_INCOMPLETE_TIME`, after which hyper takes
+        // over.
         if is_sent && !self.input.read.is_empty() {
             // A time from before the last request belongs to an earlier incomplete request.
             self.incomplete_since.take_if(|since| *since < self.last_request);
@@ -236,7 +272,9 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> FastPath<'a, S> {
                 self.timer.as_mut().reset(deadline.into());
             }
         }
-        // Resetting the timer for each request would cost more than checking the deadline when it fires.
+        // The timer may still be set to an earlier deadline, because resetting it for each request would cost
+        // more. So check the current deadline when the timer fires, and set the timer again if there is time
+        // left.
         while self.timer.as_mut().poll(context).is_ready() {
             if Instant::now() >= deadline {
                 return Poll::Ready(if is_sent { Ending::HandOver } else { Ending::Drop });
@@ -256,12 +294,13 @@ enum Ending {
     Drop,
 }
 
-/// Whether a request reads what the requests before it have written.
+/// Whether a request reads what the requests before it have written, and so must wait for their responses.
 fn needs_earlier_results(request: &Request<Bytes>) -> bool {
     let is_query = matches!(find_route(request.uri().path()), Some(Target { route: Route::Query(_), .. }));
-    // The response to a request without events names the last committed event.
+    // The response to a request without events names the last committed event. A body may have no events if
+    // it has only white space and brackets, such as `[]`.
     let may_be_empty = !request.body().iter().any(|byte| byte.is_ascii_graphic() && !b"[]".contains(byte));
-    // A compressed body may be empty too, and a condition is about the last event.
+    // A compressed body may have no events either, and the condition in `If-Match` is about the last event.
     is_query
         || may_be_empty
         || [IF_MATCH, CONTENT_ENCODING].iter().any(|it| request.headers().contains_key(it))
@@ -278,6 +317,8 @@ async fn route(
     let (parts, body) = request.into_parts();
     let path = parts.uri.path();
     let headers = &parts.headers;
+    // The fast path's parser accepts only two kinds of paths, both without a query string: a service's call
+    // or query, and a pipeline's events.
     if let Some(target) = find_route(path) {
         let request = service::Request { target, options: Default::default(), caller, access, headers };
         return service::respond(app, request, body.into(), on_logged)

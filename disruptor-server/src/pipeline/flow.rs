@@ -1,4 +1,8 @@
 //! Parses the order of the stages from the flow, and validates it with the same rules as `disruptor!`.
+//!
+//! The *flow* is the text in a pipeline's definition that orders its stages, such as `< journal -> a -> b >`.
+//! Each `< … >` is a *chain*. In this file, `custom` has the stages that the program has added in Rust, which
+//! need no definition, and `pure` has the definition's filters and maps.
 
 use std::collections::BTreeMap;
 
@@ -43,6 +47,7 @@ impl Flow {
     ) -> Result<Self, Vec<Problem>> {
         let text = flow_text(definition).map_err(|problem| vec![problem])?;
         let graph = parse(&text).map_err(|findings| {
+            // There is no graph yet, so these findings can point only into the text.
             findings.iter().map(|finding| from_finding(finding, &Graph::new(), &text)).collect::<Vec<_>>()
         })?;
         let mut problems = name_problems(&graph, &text, definition, custom);
@@ -112,7 +117,7 @@ fn flow_text(definition: &Definition) -> Result<String, Problem> {
     }
 }
 
-/// Returns the offset of the first mention of a stage in the flow.
+/// Returns the offset of the first mention of a stage in the flow, or 0 if the flow doesn't mention it.
 fn offset_of(text: &str, name: &str) -> usize {
     let chains = parse_chains(text).unwrap_or_default();
     let names = chains.iter().flat_map(|chain| chain.names());
@@ -122,6 +127,8 @@ fn offset_of(text: &str, name: &str) -> usize {
 /// Finds the names in the flow that a server can't run, and then the defined stages that don't fit the flow.
 fn name_problems(graph: &Graph, text: &str, definition: &Definition, custom: &Registry) -> Vec<Problem> {
     let mut problems = Vec::new();
+    // The names that are suggested for misspelt ones. Their stages aren't also reported as missing from the
+    // flow, because that would report one mistake twice.
     let mut suggested: Vec<&str> = Vec::new();
     for stage in graph.stages() {
         let name = graph.name(stage);
@@ -144,6 +151,8 @@ fn name_problems(graph: &Graph, text: &str, definition: &Definition, custom: &Re
 /// Returns a problem if the flow's syntax allows this stage, but this pipeline on a server can't have it.
 fn unsupported_stage(graph: &Graph, stage: StageId, definition: &Definition) -> Option<Problem> {
     let name = graph.name(stage);
+    // The stage's name is also that of its consumer and of that consumer's directory, which allow fewer
+    // characters than the flow's syntax.
     if !name.is_ascii() || name.contains('#') {
         let problem = Problem::new(format!("`{name}` can't be a stage's name here"));
         return Some(problem.help("use ASCII letters, digits and `_`"));
@@ -152,7 +161,8 @@ fn unsupported_stage(graph: &Graph, stage: StageId, definition: &Definition) -> 
         let problem = Problem::new(format!("`{name}` can't have several workers here"));
         return Some(problem.help(format!("write `{name}`: on a server, each stage has one thread")));
     }
-    // A local pipeline may define a stage of its own with this name.
+    // The built-in `replicate` exists only in a replicated pipeline. In a local one, the name is allowed only
+    // for a stage that the definition itself defines.
     if name == REPLICATE && !definition.is_replicated() && !definition.stages.contains_key(name) {
         let problem = Problem::new(format!("`{REPLICATE}` has no effect in a local pipeline"));
         return Some(problem.help("add `consistency: quorum`, or remove the stage from the flow"));
@@ -195,8 +205,10 @@ pub(crate) fn as_local(definition: &Definition) -> Definition {
         return local;
     }
     local.consistency = None;
+    // A missing or invalid flow gives an empty graph, and so stays as it is.
     let graph = definition.flow.as_deref().and_then(|flow| parse(flow).ok()).unwrap_or_default();
     let Some(replicate) = graph.stage_named(REPLICATE) else { return local };
+    // Write the flow anew, with one chain for each edge, and one for each stage that has no edge.
     let edges = edges_without(&graph, replicate);
     let mut chains = Vec::new();
     for (from, to) in &edges {
@@ -250,7 +262,8 @@ fn with_journal(graph: Graph, text: &str, problems: &mut Vec<Problem>) -> Graph 
 fn copy_behind_journal(graph: &Graph) -> Graph {
     let mut copy = Graph::new();
     let journal = copy.add_stage(JOURNAL);
-    // Count the journal as part of a chain, even if it gets no edge.
+    // `check` reports a stage that is in no chain. Mark the journal as being in one, because it gets no edge
+    // if it is the only stage.
     copy.place(journal);
 
     let mut copied_ids = Vec::new();
@@ -263,7 +276,7 @@ fn copy_behind_journal(graph: &Graph) -> Graph {
         copy.add_edge(copy_of(from), copy_of(to));
     }
 
-    // A stage that waited for nothing now waits for the journal.
+    // Each stage without an upstream stage must wait for the journal.
     for stage in graph.stages() {
         let has_upstream = graph.edges().any(|(_, _, to)| to == stage);
         if !has_upstream && copy_of(stage) != journal {
@@ -282,8 +295,8 @@ fn add_replicate(graph: &mut Graph) {
     }
 }
 
-/// Declares that each map writes the event, because it replaces the event's data. That lets the check report
-/// conflicts between stages that have no order.
+/// Declares that each map writes the event, because a map replaces the event's data. `check` then reports a
+/// conflict if the flow leaves the order of two maps open.
 fn declare_maps_as_writers(graph: &mut Graph, pure: &BTreeMap<String, PureStage>) {
     for stage in graph.stages() {
         if pure.get(graph.name(stage)).is_some_and(|stage| stage.is_map) {
@@ -292,7 +305,8 @@ fn declare_maps_as_writers(graph: &mut Graph, pure: &BTreeMap<String, PureStage>
     }
 }
 
-/// Returns the stage that a finding's concern points to. For an edge, that is the later stage.
+/// Returns the stage that a `Concern` points to. A concern is the part of the flow that a finding is about.
+/// For an edge, this returns the later stage, and for an access, the stage that makes the access.
 fn stage_of(concern: &Concern, graph: &Graph) -> Option<StageId> {
     match concern {
         Concern::Stage(stage) => Some(*stage),

@@ -134,11 +134,14 @@ impl Pipeline {
         kinds: &StageKinds,
     ) -> Result<Self, Vec<api::Problem>> {
         let plan = Plan::new(&definition, kinds)?;
-        // A queue that exceeds the memory budget is refused, unless the pipeline already has this queue size.
+        // A queue that exceeds the memory budget is refused if its size is new. If the stored definition has
+        // the same size, the queue is shrunk instead, so that an existing pipeline still opens.
         let may_shrink_queue = stored.as_ref().is_some_and(|stored| stored.size == definition.size);
         let options = plan.stream_options(&definition, kinds, may_shrink_queue)?;
         let stream =
             options.open(directory.join(STREAM)).map_err(|error| vec![problems::unopened(&error)])?;
+        // Opening moves back the consumers that were ahead of the events, as after a truncation of the
+        // journal.
         let rolled_back = stream.rolled_back();
         if !rolled_back.is_empty() {
             let name = &definition.name;
@@ -150,6 +153,7 @@ impl Pipeline {
             ));
         }
         let pipeline = Self::assemble(directory, definition, plan, stored, kinds, stream)?;
+        // Start the inputs, and the stages unless an operator has stopped them.
         pipeline.resume();
         Ok(pipeline)
     }
@@ -178,6 +182,7 @@ impl Pipeline {
         // The pipeline must open even if its oldest segment is unreadable. This value is only for reporting.
         let first_at_opening = stream.first_sequence().unwrap_or(0);
         store_definition(directory, before.as_ref(), &definition)?;
+        // The record of the process's crashes in this pipeline. It doesn't apply to a new definition.
         let crashes = kinds.stages.crashes.of(&definition.name);
         if before.as_ref() != Some(&definition) {
             crashes.forget();
@@ -185,6 +190,9 @@ impl Pipeline {
         let stages = Stages::new(directory, &definition, &plan, kinds, &stream);
         let turns = turns_of(&definition);
         let begin = stream.committed();
+        // An inlet is a handle for publishing to this pipeline. Add it to the server's graph of pipelines, so
+        // that their stages can publish here. That fails if the pipelines would publish to each other in a
+        // cycle.
         let inlet = Inlet::new(stream.publisher(), turns.clone());
         let membership =
             kinds.stages.neighbours.add(&definition, inlet.clone()).map_err(|problem| vec![problem])?;
@@ -314,8 +322,9 @@ impl Pipeline {
         if outcome != Outcome::Handled || view.is_empty() {
             return Ok(outcome);
         }
-        // A filter stores no outcome when it drops an event, so run the filters again to find out whether
-        // this event passed. If the event can't be read, the stored outcome stands.
+        // An event that a filter has dropped shows as `Handled` too, because filters store no outcome. So run
+        // the filters and maps up to `stage` (the `view`) again, to find out whether this event passed. If
+        // the event can't be read, the stored outcome stands.
         let Some((view, passage)) = self.filter_again(view, receipt).await else { return Ok(outcome) };
         Ok(match passage {
             // The event has passed, or this server can't tell.
@@ -324,6 +333,7 @@ impl Pipeline {
             Passage::Stopped(index) | Passage::Failed(index, _) if view.name(index) != stage => {
                 Outcome::Withheld { by: view.name(index).to_owned() }
             }
+            // `stage` itself has dropped the event, or has failed on it.
             Passage::Stopped(_) => Outcome::Rejected(format!("`{stage}` doesn't let it pass")),
             Passage::Failed(_, reason) => Outcome::Rejected(reason),
         })
@@ -335,6 +345,7 @@ impl Pipeline {
         let mut consumer = self.stream.consumer(Start::At(receipt.sequence()));
         // Make the event the consumer's current one.
         let Ok(Some(_)) = consumer.try_next() else { return None };
+        // The memory that the filters use counts against this pipeline's budget.
         view.charge_to(self.stream.memory());
         view.pass_async(consumer).await
     }
@@ -355,6 +366,8 @@ impl Pipeline {
             None if self.is_stopped() => api::PipelineState::Stopped,
             None => api::PipelineState::Running,
         };
+        // A service has two pipelines, its log and its outputs, and both name it in `definition.service`.
+        // `outputs_of` is set only for the second.
         let mut status = build!(api::PipelineStatus {
             name: self.definition.name.clone(),
             state,
@@ -369,6 +382,8 @@ impl Pipeline {
                 self.definition.service.clone()
             },
         });
+        // If this is a service's log, add the service and its stages. That may mark the pipeline as
+        // unavailable.
         if let Some(service) = self.service() {
             service.complete(&mut status, &self.stream);
         }
@@ -410,7 +425,8 @@ fn store_definition(
     })
 }
 
-/// Returns the turns to publish, which admit one publisher at a time if the definition says so.
+/// Returns the `Turns` from which each publisher takes its permission to publish. They admit one publisher at
+/// a time if the definition says so, and otherwise any number.
 fn turns_of(definition: &api::Definition) -> Turns {
     match definition.producers.unwrap_or_default() {
         Producers::Multi => Turns::default(),

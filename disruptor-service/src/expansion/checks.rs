@@ -1,4 +1,5 @@
-//! Traits that only give rustc's errors about the user's types a message with the fix.
+//! Traits that exist only for their error messages. The macro's code requires them of the user's types, so
+//! that rustc's error for a missing bound names the fix.
 
 use std::marker::PhantomData;
 
@@ -101,7 +102,8 @@ pub trait DeclaredState: State {}
 #[diagnostic::do_not_recommend]
 impl<S: State> DeclaredState for S {}
 
-/// Returns [`State::MAY_HANDLE_TIMERS`].
+/// Returns [`State::MAY_HANDLE_TIMERS`]. The macro asserts this at compile time for a stage whose closure
+/// sets a timer.
 pub const fn may_handle_timers<S: State>() -> bool {
     S::MAY_HANDLE_TIMERS
 }

@@ -1,4 +1,9 @@
 //! The supervisor's thread, which starts one run after the other.
+//!
+//! A *run* starts with a recovery, and ends with a failure or a stop. *Decisions* are stored in a note of the
+//! log, and say, for example, which failed inputs every replica *skips*. A skip is *tentative* until a leader
+//! knows that the standbys have it. `RunError::Replan` ends a run without a failure, so that the next one
+//! starts at once. `gate.interrupt` fails the calls that still wait for a reply.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,9 +29,11 @@ const SKIP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The supervisor's thread. It returns once the service is told to stop.
 pub(crate) fn supervise<D: Declaration>(shared: &Arc<Shared<D>>, streams: &Streams) {
-    // Forget an earlier leadership of this replica, because another replica may have answered calls since.
+    // `live_from` says that no other replica has answered a call from that sequence on. A value from an
+    // earlier leadership may no longer be true.
     lock(&shared.current).live_from = None;
     run_until_stopped(shared, streams);
+    // If stages run in other processes, the last run may have left their shared-memory ring behind.
     #[cfg(all(feature = "processes", target_os = "linux"))]
     super::gather::remove_ring(&shared.config);
 }
@@ -42,6 +49,8 @@ fn run_until_stopped<D: Declaration>(shared: &Arc<Shared<D>>, streams: &Streams)
             return;
         }
         let ended = recover_and_run(shared, streams, decisions, &mut backoff);
+        // Tell the code that tracks crashes of the process that no recovery is running. The run may have
+        // ended before its recovery was complete.
         shared.signals.with_isolation(|it| it.end_recovery());
         if after_run(shared, streams, ended, &attempt, &mut backoff) == Next::Stop {
             return;
@@ -67,7 +76,7 @@ fn recover_and_run<D: Declaration>(
 }
 
 /// Deals with the way in which a run has ended, and returns whether another run follows. After a failure,
-/// `failed::wait` decides when that run starts.
+/// this blocks in `failed::wait` until another run may succeed, or the service is told to stop.
 fn after_run<D: Declaration>(
     shared: &Shared<D>,
     streams: &Streams,
@@ -90,13 +99,16 @@ fn after_run<D: Declaration>(
 }
 
 /// Prepares the decisions for the next run, which say which inputs it skips. Returns them together with an
-/// `Attempt`: a record of how things stand now, by which `failed::wait` later notices what has changed.
+/// `Attempt`, which records what the run starts with. If the run fails, `failed::wait` starts the next one
+/// once something in that record has changed.
 fn begin_attempt<D: Declaration>(
     shared: &Arc<Shared<D>>,
     streams: &Streams,
 ) -> (Attempt, Result<Decisions, Failure>) {
     begin_recovery(shared);
     let settled = settle_skip(shared, &streams.log);
+    // The replica's role and the versions of the manifest and the snapshots. Whether this build may run on
+    // the stored data depends on them.
     let judged = Judged::now(shared, streams);
     let stored = Decisions::load(&streams.log);
     let for_run = match (&stored, settled) {
@@ -139,7 +151,8 @@ fn confirm_skip<D: Declaration>(
     log: &Stream,
     mut decisions: Decisions,
 ) -> Result<(), Failure> {
-    // Save again, because the wait covers only the notes that were saved since the log was opened.
+    // Save the unchanged decisions again. `wait_for_standbys` covers only the notes that were saved since the
+    // log was opened, and the skip may be older.
     decisions.save(log)?;
     if !shared.wait_for_standbys(log) {
         return Ok(());
@@ -156,11 +169,14 @@ fn replicate_decisions<D: Declaration>(shared: &Shared<D>, streams: &Streams) ->
     if !shared.signals.leads.get() {
         return true;
     }
-    // A leader must wait now, because its replay already runs effects and writes outputs.
+    // A leader must wait now, because its replay already runs effects and writes outputs. The flag is set if
+    // a skip was forced since the last wait, or if a stop has interrupted that wait.
     let has_unreplicated_notes = lock(&shared.current).has_unreplicated_notes;
     if has_unreplicated_notes { shared.wait_for_standbys(&streams.log) } else { true }
 }
 
+/// Shows in the status that a recovery has begun. This also clears an operator's request to restart, which
+/// the recovery fulfils.
 fn begin_recovery<D: Declaration>(shared: &Shared<D>) {
     lock(&shared.commands).restart = false;
     shared.update(|current| {
@@ -170,7 +186,7 @@ fn begin_recovery<D: Declaration>(shared: &Shared<D>) {
     });
 }
 
-/// Gives a run its turns until the service is told to stop, or the run fails or must be replaced.
+/// Supervises a run until the service is told to stop, or the run fails or must be replaced.
 fn run_to_end<D: Declaration>(
     shared: &Arc<Shared<D>>,
     streams: &Streams,
@@ -182,24 +198,28 @@ fn run_to_end<D: Declaration>(
         if stop.is_some() || run.has_failed() {
             return run.stop(stop);
         }
+        // Note since when each effect has made no progress, which shows below whether one is stuck.
         run.observe_effects();
         // If a stuck effect holds up the recovery, the run becomes a side run: it only runs the effects, and
         // a new main run does the rest.
         if let Some(effects) = run.set_aside_if_stuck() {
             run = start_main_run(shared, streams, run, effects);
-            // A side run writes no outputs, so it must get no turn in which it could go live.
+            // If the main run couldn't start, `run` is the failed side run. Skip `take_turn`, in which it
+            // could go live, because a side run writes no outputs.
             continue;
         }
         // Once the effects have caught up, one ordinary run replaces the two.
         if run.has_side_run_caught_up() {
             return run.end_for_ordinary_run();
         }
+        // Do the leader's periodic work if the run is live, and otherwise the next step of catching up.
         let sleep = run.take_turn(backoff);
         shared.signals.supervisor.wait(sleep);
     }
 }
 
-/// Starts a run that leaves its `effects` to `side_run`, and returns it as the owner of `side_run`. If it
+/// Starts a main run, which does everything except the `effects`. Those stay with `side_run`, the run whose
+/// recovery a stuck effect has held up. Returns the main run, which then owns `side_run`. If the main run
 /// can't start, this returns `side_run` itself, marked as failed.
 fn start_main_run<D: Declaration>(
     shared: &Arc<Shared<D>>,

@@ -26,7 +26,8 @@ pub(crate) trait Source {
         meets: impl FnMut(Sequence, Entry<'_>) -> bool,
     ) -> Result<Option<Sequence>, Failure>;
 
-    /// Returns the ids of the leader's effects, unless no leader has listed them.
+    /// Returns the ids of the effects that the leader has listed in a note, or `None` if there is no such
+    /// note.
     fn listed_effects(&self) -> Result<Option<Vec<String>>, Error> {
         let note = self.note(effect_names::NOTE)?;
         Ok(note.map(|note| String::from_utf8_lossy(&note).lines().map(str::to_owned).collect()))
@@ -38,6 +39,8 @@ pub(crate) trait Source {
         let end = self.sequences()?.end;
         let mut pending = Vec::new();
         for (name, position) in self.effect_positions()? {
+            // The log also has entries that aren't calls, such as hashes. So an effect that is behind the
+            // log's end may still have no call left.
             if position < end
                 && let Some(call) = self.find(position, |_, entry| matches!(entry, Entry::Call { .. }))?
             {
@@ -67,6 +70,7 @@ impl Source for Stream {
         from: Sequence,
         mut meets: impl FnMut(Sequence, Entry<'_>) -> bool,
     ) -> Result<Option<Sequence>, Failure> {
+        // Retention may have removed the entry `from`, so start no earlier than the oldest one.
         let mut entries = self.consumer(Start::At(from.max(self.sequences()?.start)));
         while let Some(event) = entries.try_next().map_err(Failure::storage)? {
             if Entry::decode(&event).is_some_and(|entry| meets(event.sequence, entry)) {

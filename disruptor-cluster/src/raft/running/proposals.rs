@@ -6,6 +6,10 @@
 //! Events and consumers are proposed side by side, since positions and states refer only to committed events.
 //! The consumers get one last turn after the last batch, so a successor finds everything that they have done.
 //! A note is confirmed only once all that was gathered with it is committed.
+//!
+//! A proposal is *in flight* until it is committed or rejected. The consumers' *changes* are their positions,
+//! saved states, dead letters and removals, and the stream's notes. They are proposed in *rounds*: each round
+//! gathers the new changes in a `Backlog`, proposes them, and waits for their commit.
 
 use std::collections::VecDeque;
 use std::io;
@@ -137,7 +141,8 @@ impl Replica {
         notes: NoteWatch,
     ) -> io::Result<()> {
         assert!(vote.is_won && vote.leader == self.id, "only an elected replica proposes");
-        // There is no need to wait for this commit, because the log commits its entries in order.
+        // `Begin` makes the followers undo what an earlier leader has done to the consumers but not
+        // committed. There is no need to wait for its commit, because the log commits its entries in order.
         drop(self.propose(vote, Change::Begin(consumers)).await?);
         // `propose_consumers` makes its last round once all events are committed.
         let events_committed = Notify::new();
@@ -178,7 +183,8 @@ impl Replica {
                     let Some(batches) = taken else { return Ok(()) };
                     for batch in batches {
                         let change = Change::Events(Events(batch));
-                        // A small batch costs mostly fixed overhead, so overlapping it doesn't pay.
+                        // After a small batch, take no more until it is committed. Most of a small batch's
+                        // cost is fixed, so it is cheaper to let the next batch grow meanwhile.
                         max_flights = if change.bytes() < BULK_BYTES { 1 } else { MAX_IN_FLIGHT_BATCHES };
                         let proposed = Instant::now();
                         let flight = self.propose(vote, change).await?;
@@ -189,26 +195,31 @@ impl Replica {
         }
     }
 
-    /// Renews the lease after a batch's commit, and waits for the journal if that has fallen too far behind.
+    /// Does what follows a batch's commit. It renews the leader's lease, during which its stages may cause
+    /// outside effects. If too many committed events are only in memory, it also waits for the journal.
     async fn finish_batch(&self, proposed: Instant) {
         // The commit shows that a majority still followed this leader when it proposed the batch.
         self.renew_lease(proposed);
         self.machine.wait_for_journal().await;
     }
 
-    /// Proposes the consumers' changes in rounds, and confirms the saved notes once they are committed.
-    /// When `events_committed` is notified, this makes one last round and returns.
+    /// Proposes the consumers' changes in rounds. After a round's commit, it tells `notes` which saves of
+    /// notes are replicated, which wakes those who wait for that. When `events_committed` is notified, this
+    /// makes one last round and returns.
     async fn propose_consumers(
         &self,
         vote: Ballot,
         notes: NoteWatch,
         events_committed: &Notify,
     ) -> io::Result<()> {
+        // The backlog skips the dead letters that are in the log already.
         let mut backlog = Backlog::new(self.machine.state().applied.dead_letters);
         let mut previous: Option<Versions> = None;
         let mut interval = PROGRESS_INTERVAL;
         let mut round = Round::Regular;
         loop {
+            // Read the versions before the changes are gathered, so that only notes that this round has
+            // proposed are confirmed.
             let current = self.current_versions(&notes);
             let has_changes = previous.is_none_or(|previous| current.has_changes_since(previous));
             if has_changes {
@@ -219,7 +230,8 @@ impl Replica {
             if round == Round::Last {
                 return Ok(());
             }
-            // Unlike `has_changes`, this also counts new events, because the consumers will soon handle them.
+            // Rounds become rarer while nothing happens. New events count as activity here, though not in
+            // `has_changes`, because the consumers will soon handle them.
             let is_idle = previous == Some(current);
             interval = if is_idle { self.lengthen_interval(interval) } else { PROGRESS_INTERVAL };
             round = self.wait_for_round(interval, &notes, current.saved_notes, events_committed).await;
@@ -235,13 +247,14 @@ impl Replica {
         }
     }
 
-    /// Doubles the interval between rounds, up to that of an idle group.
+    /// Doubles the interval between rounds, up to the interval at which an idle Raft group wakes up.
     fn lengthen_interval(&self, interval: Duration) -> Duration {
         (2 * interval).min(self.turns.idle_interval())
     }
 
-    /// Waits for about `interval`, or until the next round is needed sooner, and returns that round.
-    /// `known_notes` is the number of saved notes that the previous round has seen.
+    /// Waits until the next round is due, and returns its kind. That is after about `interval`, or sooner if
+    /// a note is saved or all events are committed. `known_notes` is the number of saves of notes that the
+    /// previous round has seen.
     async fn wait_for_round(
         &self,
         interval: Duration,
@@ -279,10 +292,11 @@ impl Replica {
     }
 
     /// Reads the consumers' new changes into an empty backlog, or the next page of dead letters into an
-    /// unfinished one. This runs as a job, because it may wait for the disk.
+    /// unfinished one. The reading runs on another thread, because it may wait for the disk.
     async fn fill_backlog(&self, mut backlog: Backlog) -> io::Result<Backlog> {
         let filling = self.machine.unblock(|machine| {
-            // Unlike a log on NATS, Raft's log takes states of any size.
+            // `gather` leaves out a state that is too large for the log's retention. That matters only on
+            // NATS: Raft's log takes states of any size.
             let log_retention_bytes = u64::MAX;
             let filled = machine.read(|source| match backlog.is_empty() {
                 true => backlog.gather(source, PART_BYTES, log_retention_bytes),
@@ -300,7 +314,8 @@ impl Replica {
         backlog: &mut Backlog,
         flights: &mut VecDeque<ChangeFlight>,
     ) -> io::Result<()> {
-        // The updates refer only to committed events, so none has to wait for events to reach the log.
+        // `take` holds an update back until the log has the events that it refers to. Here, updates refer
+        // only to committed events, so pass a limit that holds none back.
         let events_in_log = Sequence::MAX;
         while let Some(change) = backlog.take(events_in_log).map(into_change) {
             make_room(flights).await?;

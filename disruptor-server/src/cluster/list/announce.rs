@@ -1,5 +1,6 @@
-//! Makes the other servers act on a change of the list before the change is answered. Each server also
-//! watches the list, so one that doesn't respond now acts on the change when it returns.
+//! Makes the other servers act on a change of the cluster's list of pipelines, before the client that asked
+//! for the change gets its response. Each server also watches the list, so one that doesn't respond now acts
+//! on the change when it returns.
 //!
 //! A request is [`wire::ANNOUNCE`] and the pipeline's name, and the response is empty.
 
@@ -12,8 +13,8 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Cluster {
     /// Tells all connected servers that a pipeline's entry has changed, and waits for their responses. The
-    /// caller must not hold the change lock, or two servers that announce changes to each other would
-    /// wait for each other's lock.
+    /// caller must not hold the change lock (`lock_changes`). A server takes that lock to respond, so two
+    /// servers that announce changes to each other would wait for each other.
     pub(super) fn announce(&self, name: &str) {
         // On NATS, a server that is paused looks like one that is busy, so every change would wait for it.
         // The servers there act on the change when they see it in the list.
@@ -34,11 +35,12 @@ impl Cluster {
         });
     }
 
-    /// Reconciles the pipeline that another server has announced, and returns the empty response.
+    /// Makes this server match the list's entry for the pipeline that another server has announced. Returns
+    /// the empty response.
     pub(in crate::cluster) fn act_on_change(&self, name: &[u8]) -> Vec<u8> {
         if let Ok(name) = str::from_utf8(name) {
             let _one_at_a_time = self.pipelines.lock_changes();
-            // If this fails, the next round tries again and reports the error.
+            // If this fails, the periodic reconciliation with the list tries again, and reports the error.
             let _ = self.settle(name);
         }
         Vec::new()

@@ -1,4 +1,7 @@
 //! Pipes events to a program, which responds with one line per event.
+//!
+//! A *banner* is what a program prints at its start, before it reads its input. If the stage has a target
+//! pipeline, `to`, the responses are published there through `deliveries`.
 
 mod process;
 mod reader;
@@ -84,7 +87,10 @@ impl<'a> Kind<'a> for &'a ExecStage {
 
 impl Exec {
     fn new(stage: ExecStage, environment: &Environment, source: String) -> Self {
+        // The definition only names the program. The operator's configuration has its command line, and
+        // `check` has made sure that the name is there.
         let command = environment.permissions.programs[&stage.program].clone();
+        // A bare line has only the event's data, without its sequence, time and key.
         let is_bare = !stage.envelope;
         Self {
             writer: Writer::new(Frame::Lines, is_bare),
@@ -108,6 +114,7 @@ impl Exec {
             None => {
                 let started = Program::start(&self.stage.program, &self.command)?;
                 let program = self.program.insert(started);
+                // `starts_slowly` is set once the program has printed what may have been a late banner.
                 let waits_full_timeout = self.starts_slowly;
                 let limit = if waits_full_timeout { self.stage.timeout.0 } else { USUAL_START_TIME };
                 program.skip_banner(limit, waits_full_timeout)?;
@@ -140,12 +147,16 @@ impl Exec {
     }
 
     /// Stops the program, because any further output would be mistaken for responses to the next events.
-    /// Returns `Failure::Attempt` if the events may have caused the trouble, and otherwise `Failure::Wait`.
+    /// Returns `Failure::Attempt`, which leads to a dead letter after several attempts, if the events may
+    /// have caused the trouble. Otherwise returns `Failure::Wait`, which is retried without limit.
     fn end_program(&mut self, trouble: Trouble) -> Failure {
+        // Dropping the `Program` stops it.
         self.program = None;
         match trouble {
+            // The program couldn't start, or hasn't read the events.
             Trouble::Broken(reason) => Failure::Wait(reason),
-            // The first SIGTERM since the last response probably comes from a service manager.
+            // The first SIGTERM since the last response probably comes from a service manager, such as
+            // systemd, and not from an event.
             Trouble::Terminated(reason) if !self.was_terminated => {
                 self.was_terminated = true;
                 Failure::Wait(reason)
@@ -161,8 +172,9 @@ impl Exec {
     }
 }
 
-/// Returns the event's outcome if the program's response refuses the event: with `false`, or with a reason
-/// under the key `error` or `reject` of an object. `may_be_data` means that these keys may be ordinary data.
+/// Returns the event's outcome if the program's response refuses the event. The response `false`, or an
+/// object with a reason under `reject`, rejects the event. A reason under `error` makes it a dead letter.
+/// `may_be_data` means that these keys may be ordinary data.
 fn refusal(answer: &[u8], may_be_data: bool) -> Option<Outcome> {
     if answer == b"false" {
         return Some(Outcome::Rejected("the program answered `false`".to_owned()));
@@ -188,11 +200,13 @@ fn reason_under(key: &str, fields: &BTreeMap<String, &RawValue>, may_be_data: bo
     if fields.len() == 1 && string.is_some() {
         return string;
     }
+    // Values such as `"error": null` say that there is no error.
     let is_unset = ["null", "false", "0", "\"\""].contains(&json);
     if may_be_data || is_unset {
         return None;
     }
-    // Any other value is a refusal too. The program may guard later stages, so a doubtful event mustn't pass.
+    // Any other value is a refusal, even if it isn't a string. Later stages may rely on the program to stop
+    // bad events, so a doubtful event mustn't pass.
     Some(string.unwrap_or_else(|| format!("the program answered `{key}`: {json}")))
 }
 
@@ -231,10 +245,11 @@ impl Handler for Exec {
         if self.events.is_empty() {
             return Ok(());
         }
-        // Check the target first. Otherwise the program would receive the same events repeatedly until the
-        // target exists.
+        // Check that the target pipeline exists before the program gets the events. Otherwise the program
+        // would receive the same events at each retry until the target exists.
         self.deliveries.find_targets()?;
         let answers = self.ask().map_err(|trouble| self.end_program(trouble))?;
+        // The program has responded, so the next SIGTERM counts as a first one again.
         self.was_terminated = false;
         let published = self.record_answers(answers);
         if let Some(to) = &self.stage.to {

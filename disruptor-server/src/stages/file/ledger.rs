@@ -4,6 +4,10 @@
 //! The ledger has one line of JSON per file, oldest first. A line holds the `sequence` and `time` of the
 //! file's first event, the `suffix` of the file's name, and a `checksum` of these. A file belongs to the
 //! stage only while it is empty or begins with the recorded event.
+//!
+//! A file is named `SEQUENCE` + suffix + `.ndjson`. The *suffix* is empty, `.PIPELINE.STAGE`, or that with a
+//! number, and keeps apart the files of stages that share a directory. A *stamp* is an event's sequence and
+//! time, with which the event's line in a file begins.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Write};
@@ -116,7 +120,8 @@ enum Candidates {
 }
 
 impl Ledger {
-    /// Reads the ledger, or creates a new one. `is_in_stream` returns whether the pipeline contains an event,
+    /// Reads the ledger, or creates a new one. It drops the entries of files that are gone or belong to
+    /// another stream, and saves the result. `is_in_stream` returns whether the pipeline contains an event,
     /// or `None` if retention has removed the event's sequence.
     pub(super) fn open(
         location: Location,
@@ -127,6 +132,7 @@ impl Ledger {
         ledger.entries = ledger.own_entries(is_in_stream)?;
         ledger.forget_missing()?;
         ledger.save()?;
+        // The ledger is outside that directory if a replicated pipeline's stage has a configured `directory`.
         let is_in_pipeline_directory = ledger.location.ledger.starts_with(&ledger.location.home);
         if is_in_pipeline_directory {
             // The witness is an empty file. If the ledger goes missing, it shows that there was one.
@@ -152,7 +158,7 @@ impl Ledger {
     }
 
     /// Drops entries from the end of an intact ledger until the newest one belongs to this stream. The older
-    /// ones then do too, because a ledger lists the files of one history.
+    /// ones then do too, because all files of one ledger were written from the same series of events.
     fn own_among_listed(
         mut entries: Vec<Entry>,
         mut is_in_stream: impl FnMut(&Stamp) -> io::Result<Option<bool>>,
@@ -175,10 +181,12 @@ impl Ledger {
         mut is_in_stream: impl FnMut(&Stamp) -> io::Result<Option<bool>>,
     ) -> io::Result<Vec<Entry>> {
         let mut own = Vec::new();
-        // Retention removes the oldest events first, so the newer files help to judge the older ones.
+        // Go from the newest file to the oldest. Retention removes the oldest events first, so the stream can
+        // most likely confirm a newer file, and that is evidence for the older ones.
         let newest_first = entries.into_iter().rev();
         for entry in newest_first {
             let owns_newer_file = !own.is_empty();
+            // `is_private` means that no other stage uses the directory.
             let is_probably_own = owns_newer_file || self.location.is_private;
             // If retention has removed the file's first event, the stream can't tell, so go by the guess.
             let is_own = is_in_stream(&entry.first)?.unwrap_or(is_probably_own);
@@ -196,7 +204,8 @@ impl Ledger {
             Ok(text) => return self.candidates_from_ledger(&text),
             Err(error) => error,
         };
-        // A ledger counts as lost if it is missing, but its witness shows that it was once written.
+        // A ledger counts as lost if it is missing, but its witness, an empty file beside it, shows that it
+        // was once written.
         let was_lost = files::check_not_lost(&self.location.ledger).is_err();
         if was_lost {
             Ok(Candidates::Found(self.rebuild(Vec::new())?))
@@ -222,6 +231,8 @@ impl Ledger {
     /// Returns the files that an earlier release, which kept no ledger, may have written for this stage.
     /// Returns no files if they may belong to another stage.
     fn files_of_earlier_release(&self) -> io::Result<Vec<Entry>> {
+        // The stages of replicated pipelines keep their ledgers beside their files, as
+        // `.PIPELINE.STAGE.ledger`.
         let is_ledger = |name: &String| name.starts_with('.') && name.ends_with(".ledger");
         let has_other_ledger = self.names()?.iter().any(is_ledger);
         // In a directory that stages can share, the files count as this stage's only if it has handled
@@ -287,6 +298,7 @@ impl Ledger {
 
     /// Returns the files that may contain `sequence` or later events, oldest first.
     pub(super) fn since(&self, sequence: Sequence) -> Vec<PathBuf> {
+        // Begin with the last file that starts at or before `sequence`, or else with the oldest file.
         let first = self.entries.iter().rposition(|entry| entry.first.sequence <= sequence).unwrap_or(0);
         self.entries[first..].iter().map(|entry| self.path(entry)).collect()
     }
@@ -309,6 +321,7 @@ impl Ledger {
         let _ = directory.lock();
         let entry = self.choose_entry(first)?;
         let path = self.path(&entry);
+        // List the file before it is created, so that a crash can't leave a file that isn't in the ledger.
         self.add(entry)?;
         let file = File::options().append(true).create_new(true).open(&path)?;
         directory.sync_all()?;
@@ -330,6 +343,7 @@ impl Ledger {
             fs::remove_file(self.path(&entry))?;
             return Ok(entry);
         }
+        // The name is taken by a file that must stay, so switch to a suffix that no file uses.
         Ok(Entry { first: entry.first, suffix: self.free_suffix()? })
     }
 

@@ -18,6 +18,7 @@ pub(super) const HEADERS: [&str; 3] = [ID, TIMESTAMP, SIGNATURE];
 /// Returns the key in a secret, or `None` if the secret doesn't have the specification's format.
 pub(super) fn decode(secret: &Secret) -> Option<Vec<u8>> {
     // A secret that was read from a file often ends in a line break.
+    // The format is `whsec_`, followed by a key of 24 to 64 bytes in base64, whose padding is optional.
     let encoded = secret.reveal().trim().strip_prefix("whsec_")?.trim_end_matches('=');
     STANDARD_NO_PAD.decode(encoded).ok().filter(|key| (24..=64).contains(&key.len()))
 }
@@ -32,8 +33,8 @@ impl Signer {
         Self(secrets.map(key).collect())
     }
 
-    /// Adds the timestamp and one signature for each key. Each attempt is signed again, because receivers
-    /// reject old timestamps.
+    /// Adds the timestamp and one signature for each key to `headers`, which must already have the `ID`
+    /// header. The caller signs each retry anew, because receivers reject old timestamps.
     pub(super) fn sign(&self, headers: &mut HeaderMap, body: &[u8], now: SystemTime) {
         if self.0.is_empty() {
             return;

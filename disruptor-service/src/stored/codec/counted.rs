@@ -1,5 +1,9 @@
 //! Limits the number of elements that a deserializer hands out. In postcard, an element such as `()` takes no
 //! bytes, so ten bytes could otherwise keep a thread busy for years.
+//!
+//! Only the elements of sequences, tuples, structs and maps are counted. To reach the nested ones, `Counted`
+//! forwards each call to the value that it wraps, and wraps the visitor, seed or accessor that it passes
+//! along.
 
 use std::cell::Cell;
 use std::fmt;
@@ -8,10 +12,11 @@ use serde::de::{
     DeserializeSeed, Deserializer, EnumAccess, Error, MapAccess, SeqAccess, VariantAccess, Visitor,
 };
 
-/// Wraps any of serde's parts, and all that they pass on.
+/// Wraps a deserializer, a visitor, a seed or an accessor such as `SeqAccess`.
 pub(super) struct Counted<'a, T> {
     inner: T,
-    /// It stays at 0 once the limit is reached.
+    /// The number of elements until the limit, shared by all wrappers. It stays at 0 once the limit is
+    /// reached, which tells the caller why the deserialization has failed.
     left: &'a Cell<usize>,
 }
 
@@ -29,7 +34,8 @@ impl<'a, T> Counted<'a, T> {
     }
 }
 
-/// For the methods whose visitor gets a value that has no parts.
+/// Forwards the methods for values that contain no other values. There is nothing to count, so the visitor
+/// isn't wrapped.
 macro_rules! deserialize_leaves {
     ($($method:ident)*) => {$(
         #[inline]
@@ -39,6 +45,7 @@ macro_rules! deserialize_leaves {
     )*};
 }
 
+/// Forwards the methods for values that may contain other values, and wraps the visitor to count those.
 macro_rules! deserialize_parents {
     ($($method:ident($($argument:ident: $type:ty),*))*) => {$(
         #[inline]
@@ -51,7 +58,7 @@ macro_rules! deserialize_parents {
 impl<'de, D: Deserializer<'de>> Deserializer<'de> for Counted<'_, D> {
     type Error = D::Error;
 
-    // Postcard refuses the last three.
+    // The last three could yield nested values in another format, but postcard refuses them.
     deserialize_leaves! {
         deserialize_bool deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64 deserialize_i128
         deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64 deserialize_u128 deserialize_f32
@@ -76,7 +83,7 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Counted<'_, D> {
     }
 }
 
-/// For the methods that get a further part of serde.
+/// Forwards the visitor's methods that get a deserializer or an accessor for nested values, and wraps it.
 macro_rules! visit_parents {
     ($($method:ident($bound:ident))*) => {$(
         #[inline]
@@ -158,6 +165,7 @@ impl<'a, 'de, A: EnumAccess<'de>> EnumAccess<'de> for Counted<'a, A> {
 
     #[inline]
     fn variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<(S::Value, Self::Variant), A::Error> {
+        // This seed reads only which variant it is, so it needs no wrapper.
         let (name, variant) = self.inner.variant_seed(seed)?;
         Ok((name, Counted::new(variant, self.left)))
     }

@@ -1,4 +1,10 @@
 //! The state of a group's task during one run, and what that task waits for.
+//!
+//! A *group* is the Raft group of one stream, and its task drives this node's replica. A *run* lasts from the
+//! opening of the replica's files to their closing. In each *turn*, the task wakes up and polls its *host*,
+//! the application that uses the stream. A *job* is blocking work on another thread. *Wishes* are an
+//! operator's pending requests. To *resolve* is to restart the group with this replica as its only voter, in
+//! a new Raft log, or *history*, that replaces those of the other replicas.
 
 use std::io;
 use std::sync::Arc;
@@ -44,12 +50,15 @@ pub(super) struct Run<'a> {
     tasks: Vec<Task>,
 }
 
-/// Also runs if the host panics.
+/// Takes the replica out of service when the run ends, even if a panic of the host ends it.
 impl Drop for Run<'_> {
     fn drop(&mut self) {
         self.node.replicas.remove(&self.replica);
+        // `None` tells the watchers that the run is ending.
         self.replica.is_serving.send_replace(None);
+        // From here on, the state machine refuses entries.
         self.replica.machine.state().is_closed = true;
+        // Let the stream close without waiting for its uncommitted events.
         self.replica.machine.stream.detach();
     }
 }
@@ -88,8 +97,10 @@ impl<'a> Run<'a> {
         self.tasks.push(Task(tokio::spawn(task)));
     }
 
-    /// Whether the stream matches the applied entries: at least one is applied, no catch-up is unfinished,
-    /// and the stream's committed events end exactly where the applied ones do.
+    /// Whether the stream matches the applied Raft entries: at least one is applied, no catch-up is
+    /// unfinished, and the stream's committed events end exactly where the applied ones do. A *catch-up*
+    /// copies the leader's data in place of entries. `installing` and `is_partial` both show an unfinished
+    /// one.
     fn is_whole(&self) -> bool {
         let state = self.store.machine.state();
         state.applied.last.is_some()
@@ -130,10 +141,10 @@ impl<'a> Run<'a> {
         Instant::now() < self.active_until
     }
 
-    /// Returns how the run ends after openraft has stopped. If a catch-up has found that the leader's events
-    /// begin after this stream's end, the replica reopens with an empty stream. Otherwise the result is
-    /// openraft's error.
+    /// Returns how the run ends after openraft has stopped. Usually, the result is openraft's error.
     fn failure(&self) -> io::Result<Next> {
+        // The leader's oldest event, `first`, comes after this stream's end, so the replica can't fill the
+        // gap. It moves its stream aside, and opens an empty one that begins at `first`.
         if let Some(first) = self.replica.machine.state().restart_at {
             return Ok(Next::Open(Repair::Restart(first)));
         }
@@ -158,8 +169,8 @@ impl Group {
         if run.is_restored || !self.host_has_stream || !run.is_whole() {
             return;
         }
-        // After a crash, a saved state can include events that aren't committed again yet. Wait for those
-        // events, but only until the replica has caught up with the leader.
+        // After a crash, a consumer's saved state can include events that aren't committed again yet. Wait
+        // for those events, but only until the replica has caught up with the leader.
         if !has_caught_up && run.store.machine.stream.has_state_ahead() {
             return;
         }
@@ -197,12 +208,13 @@ impl Group {
         }
         let replica = Arc::clone(&run.replica);
         let node = Arc::clone(&self.node);
-        // If it fails, the status shows that this node doesn't lead.
+        // The error is dropped. If the resolve fails, the status shows that this node doesn't lead.
         run.resolving = Some(Task(tokio::spawn(async move { drop(replica.resolve(&node).await) })));
     }
 
-    /// Starts a job that checks and repairs the replica's files beside the stream. If Raft's log is damaged,
-    /// the job has the replica opened again, because only that can repair the log.
+    /// Starts a job that checks and repairs the files that the replica keeps beside the stream, such as its
+    /// checkpoint. If Raft's log is damaged, the job orders this task to reopen the replica, because only
+    /// that can repair the log.
     fn begin_scrub(&self, replica: Arc<Replica>) {
         let details = self.status_publisher.details.clone();
         let site = Arc::clone(&self.site);
@@ -217,7 +229,7 @@ impl Group {
             match is_log_damaged {
                 Ok(true) => replica.order(Order::Reopen(Repair::Nothing)),
                 Ok(false) => details.send_modify(|details| {
-                    // An earlier check may end after a later one.
+                    // Keep the later time, because checks can overlap, and an earlier one may end last.
                     details.scrubbed_at = details.scrubbed_at.max(Some(began));
                     details.scrub_failure = None;
                 }),
@@ -226,15 +238,20 @@ impl Group {
         }));
     }
 
-    /// Waits for the next turn, or for something that ends the run.
+    /// Acts on the operator's wishes, and then waits for the next turn, an order to hand over, or something
+    /// that ends the run. The turns are frequent while the group is active, and rare while it is idle.
     pub(super) async fn wait(&mut self, run: &mut Run<'_>) -> Woken {
         self.pursue_wishes(run);
         run.hurry_if_log_changed();
         let is_active = run.is_active();
         let turns = &run.node.turns;
+        // The node counts this group as active during the wait. The more groups are active, the longer
+        // `active_interval` is.
         let _active = is_active.then(|| turns.count_as_active());
         let interval = if is_active { turns.active_interval() } else { turns.idle_interval() };
         let turn = turns.next(interval);
+        // After a stop, no more commands are read. The channel may be closed by then, and would always be
+        // ready.
         tokio::select! {
             biased;
             command = self.commands.recv(), if self.wishes.stop.is_none() => {
