@@ -1,9 +1,11 @@
-//! Tracks which dead letters are settled, that is, resent or dismissed.
+//! Tracks which dead letters are *settled*, that is, resent or dismissed. The others are *open*. A *letter*
+//! is a dead letter, and its `consumer` is the stage or group in which its event has failed.
 //!
 //! The dead letters themselves are never changed. Instead, each settled dead letter has a line in the
-//! stream's notes, which are replicated to standbys. A line holds the scope, the event's sequence, and the
-//! event's new sequence if it was resent, its own sequence if it was retried, or else `-`. The lines don't
-//! use the dead letter's number, because numbers may differ between servers.
+//! stream's notes, which are replicated to standbys. A line is `SCOPE EVENT RESULT`. The *scope* says which
+//! of the event's letters are settled, as in the table below. `EVENT` is the event's sequence. `RESULT` is
+//! the event's new sequence if it was resent, its own sequence if it was retried in its group, or `-` if it
+//! was dismissed. The lines don't use the dead letter's number, because numbers may differ between servers.
 //!
 //! After a truncation or a failover, another event may fail with the same sequence. Each line therefore
 //! follows a line with `@` and the event's time. Earlier versions skip that line and didn't write it, so a
@@ -246,7 +248,8 @@ impl OldFile {
     /// Returns what the file says was done about a dead letter, if anything.
     fn find(&self, letter: &DeadLetter<'_>) -> Option<Settlement> {
         if letter.time > self.written_at_latest {
-            // The replica was replaced after the file was written, so the file's numbers don't apply.
+            // The letter is newer than the file, so the file can't mean this letter. That happens if the
+            // replica was replaced after the file was written, and its letters got new numbers.
             return None;
         }
         self.by_number.get(&letter.number).copied()
@@ -255,7 +258,8 @@ impl OldFile {
 
 impl Known {
     /// Returns the settlements in the file `settled`, which earlier versions wrote, or an empty set if there
-    /// is no such file. The notes aren't read here.
+    /// is no such file. The file names letters by number, so this reads all `letters` to find their stages
+    /// and events. The notes aren't read here.
     fn from_file(path: &Path, letters: &DeadLetters) -> io::Result<Self> {
         let mut known = Self { notes: vec![Note::default(); NOTES], ..Self::default() };
         let mut file = match std::fs::File::open(path) {
@@ -267,7 +271,8 @@ impl Known {
         Ok(known)
     }
 
-    /// Records in memory the file's settlement for this dead letter, if it has one.
+    /// Records in memory the file's settlement for this dead letter, if it has one, with the letter's stage
+    /// as its scope. The next save of the event's note then includes the settlement.
     fn add_from_file(&mut self, old_file: &OldFile, letter: &DeadLetter<'_>) {
         let Some(settlement) = old_file.find(letter) else { return };
         let sequence = letter.event.sequence;
@@ -275,8 +280,9 @@ impl Known {
         self.notes[note_index(sequence)].has_unsaved = true;
     }
 
-    /// Returns what was done about a letter, if anything. The letter's own resend counts first, then a resend
-    /// of its event to all stages, and then the letter's own dismissal.
+    /// Returns what was done about a letter, if anything. If several settlements apply, the order is: a
+    /// resend of this letter, then a settlement of its event for all stages, and then a dismissal of this
+    /// letter.
     pub(crate) fn find(&self, letter: &DeadLetter<'_>) -> Option<Settlement> {
         let own = self.find_own(letter);
         if matches!(own, Some(Settlement::Sent(_))) {
@@ -293,6 +299,7 @@ impl Known {
     /// Like `find`, but looks only at the settlements for this letter or its stage, and not at those for all
     /// stages.
     pub(crate) fn find_own(&self, letter: &DeadLetter<'_>) -> Option<Settlement> {
+        // Try the scope `STAGE/HASH`, and then the scope `STAGE`, which earlier versions wrote.
         self.find_in(&scope(letter), letter).or_else(|| self.find_in(letter.consumer, letter))
     }
 
@@ -311,7 +318,8 @@ impl Known {
     /// Records a settlement in memory, and removes the letters that it covers from the open letters.
     fn add(&mut self, scope: &str, subject: Subject, settlement: Settlement) {
         let events = self.notes[note_index(subject.sequence)].letters.entry(scope.to_owned()).or_default();
-        // A dismissed dead letter can still be resent, but a resent dead letter can't be dismissed.
+        // A resend replaces any earlier settlement, but a dismissal replaces none: a dismissed dead letter
+        // can still be resent, but a resent one can't be dismissed.
         let comes_too_late = settlement == Settlement::Dismissed && events.contains_key(&subject);
         if !comes_too_late {
             events.insert(subject, settlement);
@@ -319,7 +327,7 @@ impl Known {
         self.remove_open_letters(scope, subject);
     }
 
-    /// Removes an event's letters that this scope covers from the open letters.
+    /// Takes the letters of the event `subject` out of `open` and `open_numbers`, if `scope` covers them.
     fn remove_open_letters(&mut self, scope: &str, subject: Subject) {
         let Subject { sequence, time } = subject;
         // A line without a time is about the first event that failed with its sequence.
@@ -340,6 +348,7 @@ impl Known {
         self.read_new_letters(letters)
     }
 
+    /// Records the settlements of each note that has changed in the stream since it was last read.
     fn read_changed_notes(&mut self, stream: &Stream) -> io::Result<()> {
         for index in 0..NOTES {
             let version = Some(stream.note_version(&note_name(index)));
@@ -377,6 +386,7 @@ impl Known {
         let read = letters.read(self.next, |letter| {
             self.next = letter.number + 1;
             let EventId { sequence, time } = EventId::of(letter);
+            // Record the time before calling `find`, which needs it to match a line without a time.
             self.first_times.entry(sequence).or_insert(time);
             if self.find(letter).is_none() {
                 let open = OpenLetter { scope: scope(letter), time, number: letter.number };
@@ -391,6 +401,7 @@ impl Known {
     /// adding dead letters once this has exhausted the budget.
     fn charge_memory(&mut self, stream: &Stream) {
         let open = self.open_numbers.len();
+        // Letters are numbered from 0, so `next` is also how many have been read.
         let settled = self.next as usize - open;
         let memory = self.memory.get_or_insert_with(|| stream.memory().empty(Use::Outcomes));
         memory.resize(open * OPEN_LETTER_BYTES + settled * SETTLED_LETTER_BYTES);
@@ -401,7 +412,8 @@ impl Known {
         let open = &self.open_numbers;
         let count = open.len() as u64;
         let (Some(&oldest), Some(&newest)) = (open.first(), open.last()) else { return Ok(None) };
-        // The summary is cached, because building it reads two dead letters.
+        // The summary is cached, because building it reads the oldest and the newest open letter. Letters
+        // between those two may have been settled since, so the cached count isn't used.
         if let Some(cached) = &self.summary
             && cached.oldest == oldest
             && cached.newest == newest
@@ -440,7 +452,9 @@ impl Settled {
         Self { stream: stream.clone(), known: Mutex::default() }
     }
 
-    /// Locks the settlements, and brings them up to date. The guard always holds `Some`.
+    /// Locks the settlements, brings them up to date, and charges their memory to the stream's budget. If
+    /// none are cached, this begins with the file `settled` of an earlier version. The guard always holds
+    /// `Some`.
     fn current(&self, letters: &DeadLetters) -> io::Result<MutexGuard<'_, Option<Known>>> {
         let mut guard = lock(&self.known);
         let known = match &mut *guard {
@@ -460,7 +474,7 @@ impl Settled {
         Ok(read(self.current(letters)?.as_ref().expect("it was just read")))
     }
 
-    /// Records a settlement for an event's dead letters in these scopes.
+    /// Records a settlement for an event's dead letters in these scopes, and saves it in the stream's notes.
     pub(crate) fn settle(
         &self,
         letters: &DeadLetters,
@@ -479,7 +493,8 @@ impl Settled {
         }
         let saved = known.notes[index].save(&self.stream, index, &lines);
         if saved.is_err() {
-            // Drop the cached settlements, so that the next call reloads them from the stream.
+            // The cache has a settlement that wasn't saved. Drop the cache, so that the next call reloads it
+            // from the stream.
             *guard = None;
         }
         saved
@@ -491,9 +506,12 @@ impl Settled {
         let mut guard = self.current(&letters)?;
         let known = guard.as_mut().expect("it was just read");
         for (index, note) in known.notes.iter_mut().enumerate() {
+            // With `has_unsaved`, `save` writes all of the note's settlements, so it needs no new lines.
             if note.has_unsaved
                 && let Err(error) = note.save(&self.stream, index, "")
             {
+                // `save` has already cleared `has_unsaved`. Drop the cache, so that the next call reads the
+                // file again.
                 *guard = None;
                 return Err(error);
             }
@@ -506,7 +524,8 @@ impl Settled {
     pub(crate) fn open_letters(&self) -> io::Result<Option<OpenLetters>> {
         let letters = match dead_letters(&self.stream) {
             Ok(Some(letters)) => letters,
-            // A request may still hold this pipeline's predecessor, and with it the lock of the letters.
+            // After the pipeline was reopened, a request may still hold its earlier instance, which keeps the
+            // journal of the dead letters locked.
             Ok(None) | Err(Error::Journal(disruptor_journal::Error::Locked { .. })) => return Ok(None),
             Err(error) => return Err(io::Error::other(error)),
         };

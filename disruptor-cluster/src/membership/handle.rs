@@ -1,4 +1,8 @@
 //! A running node.
+//!
+//! A `Node` is the state of the gossip protocol. A *seed* is an address at which the node looks for its
+//! cluster. A `Seal` encrypts and decrypts packets with the secrets. `Shared::act` changes the node under its
+//! lock, and then sends the node's outgoing packets and wakes the threads that wait for a change.
 
 use std::fmt;
 use std::io;
@@ -38,16 +42,19 @@ impl Membership {
             Some(address) => address,
             None => socket.local_addr().map_err(listen)?,
         };
-        // The generation should be higher at each start, so that other nodes prefer the new identity.
+        // Of two identities with the same name, other nodes prefer the one with the higher generation. The
+        // clock makes the generation rise with each restart.
         let generation = unix_millis();
         let rng = SmallRng::try_from_rng(&mut SysRng).map_err(|error| listen(io::Error::other(error)))?;
         let seal = Seal::new(&settings.secrets);
         let seeds = settings.seeds.clone();
+        // How often the seeds' names are resolved again while the node has found no cluster.
         let lookup_interval = settings.probe_interval * 5;
         let node = Node::new(settings, address, generation, rng);
         let shared = Arc::new(Shared::new(socket, node, seal));
 
         let thread = spawn_threads(&shared, seeds, lookup_interval).map_err(listen)?;
+        // `set_secrets` refuses to remove the last secret if either address isn't on loopback.
         let exposed = [bind, address].into_iter().find(|address| !address.ip().is_loopback());
         Ok(Self { shared, address, exposed, thread: Some(thread) })
     }
@@ -78,6 +85,7 @@ impl Membership {
     /// Returns the reason why this node hasn't been able to join its seeds' cluster so far.
     pub fn problem(&self) -> Option<Error> {
         let inner = self.shared.lock();
+        // A node is searching if it knows no other member, was declared dead, or has a name that is taken.
         if inner.node.is_searching() { inner.node.problem().cloned() } else { None }
     }
 
@@ -87,6 +95,8 @@ impl Membership {
         let begin = Instant::now();
         let addresses = driver::resolve(seed)?;
         self.check_protection(&addresses)?;
+        // Begin one attempt for each address, and keep the tokens that identify them. With the deadline
+        // `None`, an attempt keeps retrying until it has a result or is abandoned below.
         let mut attempts: Vec<u64> = self
             .shared
             .act(|inner, _| addresses.iter().map(|address| inner.node.begin(*address, None)).collect());
@@ -119,11 +129,13 @@ impl Membership {
     /// Announces that this node runs a pipeline, or updates that announcement. Changes are batched into the
     /// next round of gossip.
     pub fn register(&self, pipeline: Pipeline) -> Result<(), Error> {
+        // `services` is this node's list of pipelines, and has nothing to do with durable services.
         self.shared.act(|inner, _| inner.node.services_mut().set(pipeline).map(drop))
     }
 
     /// Tells the other nodes that this one no longer runs a pipeline.
     pub fn unregister(&self, name: &str) {
+        // `services` is this node's list of pipelines.
         self.shared.act(|inner, _| inner.node.services_mut().remove(name));
     }
 
@@ -174,6 +186,8 @@ fn spawn_threads(
     lookup_interval: Duration,
 ) -> io::Result<JoinHandle<()>> {
     if !seeds.is_empty() {
+        // Nobody joins this thread, and it gets only a weak reference, so that a slow DNS lookup doesn't
+        // delay the node's shutdown.
         let shared = Arc::downgrade(shared);
         let resolve = move || driver::keep_resolving(&shared, &seeds, lookup_interval);
         thread::Builder::new().name("seeds".to_owned()).spawn(resolve)?;

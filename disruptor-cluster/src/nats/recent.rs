@@ -1,5 +1,9 @@
 //! The latest records, as the leader sent them. A standby that keeps up doesn't have to fetch them from
 //! JetStream, which saves a round trip before each ack.
+//!
+//! A *record* is a message of the pipeline's log in JetStream, and its *stamp* is its NATS headers. A stamp's
+//! `link` has the checksums of the record (`own`) and of the record before it (`previous`), so the records
+//! form a chain.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
@@ -29,7 +33,8 @@ struct Cache {
 }
 
 impl Cache {
-    /// Evicts the oldest records until the rest fit into the limits and into the memory budget.
+    /// Evicts the oldest records until the rest fit into the limits and into the memory budget, and resizes
+    /// the memory reservation to the rest.
     fn fit(&mut self) {
         loop {
             let bytes = self.records.iter().map(Stored::len).sum();
@@ -42,6 +47,8 @@ impl Cache {
 }
 
 impl Recent {
+    /// Subscribes to the records that the leader sends from now on, and caches them until the result is
+    /// dropped. The cache's memory is charged to `account`.
     pub(super) async fn listen(log: &Log, account: &Account) -> Result<Self, Error> {
         let mut sent = log.overhear().await?;
         let cache =
@@ -59,13 +66,15 @@ impl Recent {
         Ok(Self { cache, _listener: Task(listener) })
     }
 
-    /// Returns the `count` records after `from`, which end with `to`, or `None` if any is missing. `from` and
-    /// `to` are checksums of records. The record `to` and all before it leave the cache.
+    /// Returns the records after the one with the checksum `from`, up to and including the one with the
+    /// checksum `to`. Returns `None` if one is missing, or if there aren't exactly `count`. If the cache has
+    /// the record `to`, that record and all before it leave the cache, even if the result is `None`.
     pub(super) fn take(&self, from: u32, to: u32, count: u64) -> Option<Vec<Stored>> {
         let mut cache = lock(&self.cache);
         let last = cache.records.iter().rposition(|it| it.stamp.checksum() == Some(to))?;
-        // The cache may have records that JetStream has rejected, but the chain can't. The leader announces
-        // `to` only once JetStream has accepted it, and each checksum also covers all earlier records.
+        // The cache may have records that JetStream has rejected, but none of them can be in the chain. The
+        // caller has `to` from the leader, which announces a record only once JetStream has accepted it. And
+        // each checksum also covers all earlier records.
         let chain = find_chain(cache.records.drain(..=last), from, to);
         // Give back the memory of the records that have left.
         cache.fit();

@@ -1,4 +1,8 @@
 //! Consumers that receive only the events of one key.
+//!
+//! The stream's index finds events by the hash of their key. A *hit* is an event that it has found, and may
+//! still have another key with the same hash. A consumer's field `next` is the sequence of its next event,
+//! and a `limit` is the sequence below which the consumer may read now.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -15,8 +19,9 @@ use crate::stream::batch::Batch;
 #[derive(Debug, Default)]
 pub(super) struct KeyFilter {
     key: String,
-    /// All candidates from the consumer's next event up to `end`.
+    /// All hits from the consumer's next event up to `end`.
     hits: VecDeque<Hit>,
+    /// The last lookup has searched the events below this sequence.
     end: Sequence,
     /// The index couldn't be written, so the consumer reads every event below this sequence.
     scans_until: Sequence,
@@ -47,6 +52,8 @@ impl Consumer {
     #[must_use]
     pub fn with_key(mut self, key: impl Into<String>) -> Self {
         self.key = Some(Box::new(KeyFilter { key: key.into(), ..KeyFilter::default() }));
+        // Each event's key must be checked, so turn off the fast path that delivers a batch's events
+        // unchecked.
         self.takes_batches = false;
         self
     }
@@ -73,12 +80,14 @@ impl Consumer {
     fn skip_to_hit(&mut self, limit: Sequence) -> Result<bool, ConsumeError> {
         let Some(filter) = &mut self.key else { return Ok(true) };
         let Some(hit) = filter.hits.front().copied() else {
+            // No hit is left, so no event below `end` has the key.
             self.next = filter.end;
             filter.clear();
             return Ok(false);
         };
         if hit.sequence >= limit {
-            // An upstream consumer was moved back after the lookup. Keep the hit for later.
+            // An upstream consumer was moved back after the lookup, which has lowered `limit`. Keep the hit
+            // for later. No event before the hit has the key, so skip to `limit`, but never move back.
             self.next = self.next.max(limit);
             return Ok(false);
         }
@@ -89,8 +98,9 @@ impl Consumer {
         Ok(true)
     }
 
-    /// Makes the hits cover the next event, by a new lookup below `limit` if necessary. Returns false if that
-    /// event is to be read without the index instead.
+    /// Returns true if the hits tell which events from `next` on may have the key. If the last lookup ends
+    /// before `next`, this may make a new one, up to `limit`. Returns false if the consumer must read the
+    /// next event without the index.
     fn update_hits(&mut self, limit: Sequence) -> Result<bool, ConsumeError> {
         let Some(filter) = &self.key else { return Ok(false) };
         // The last lookup still covers the event.
@@ -119,7 +129,8 @@ impl Consumer {
     fn look_up_hits(&mut self, limit: Sequence) -> Result<bool, ConsumeError> {
         let Some(filter) = &mut self.key else { return Ok(false) };
         let lookup = self.core.find_hits(&filter.key, self.next..limit)?;
-        // The indexed range begins with the oldest retained event.
+        // Find the oldest event that may still be read. The indexed range begins with the oldest event in the
+        // journal. On a replica, `first_visible` may be later, if the leader has let more events expire.
         let first = lookup.indexed.start.max(self.core.first_visible());
         if self.next < first {
             return Err(ConsumeError::Gone { wanted: self.next, first });
@@ -131,7 +142,7 @@ impl Consumer {
         }
         filter.hits = lookup.found.into();
         filter.end = lookup.indexed.end;
-        // The hits have their own reader, so close the one that reads the journal in order.
+        // The hits are read through `filter.reader`. So close `follow`, which reads the journal in order.
         self.follow = None;
         Ok(true)
     }

@@ -1,4 +1,9 @@
 //! The public handle of a consumer group.
+//!
+//! A pull works in *rounds*. Each round leases some events, the *offers*, under the group's lock, and then
+//! asks the pull's filter about each one without the lock. An offer that the worker doesn't get is
+//! *declined*. A `lease` is the number that identifies a pull. The *version* of the group's state rises with
+//! each change.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -122,7 +127,7 @@ struct Pull {
     lease: Option<u64>,
     /// The events that the worker gets.
     taken: Vec<Offer>,
-    /// The first version of the group's state that had a lease on an event which the pull then declined.
+    /// The first version of the group's state in which an event was leased that the pull then declined.
     declined_version: Option<u64>,
 }
 
@@ -132,13 +137,15 @@ impl Pull {
         if declined.has_stopped || self.taken.len() >= self.max {
             return false;
         }
-        // A round reads only a limited number of events, so the next one may find some for an empty pull.
+        // A round reads only a limited number of events, so if the pull is still empty, the next round may
+        // find some. And if the filter has declined events, the next round may lease others in their place.
         self.taken.is_empty() || declined.has_events()
     }
 }
 
-/// Asks `choose` about each offer in order, and adds those that the worker gets to `taken`. Returns the other
-/// offers, which are still leased.
+/// Asks `choose` about each offer in the order of their sequences, and adds those that the worker gets to
+/// `taken`. Returns the other offers, which are still leased. After a `Stop`, the remaining offers are
+/// declined without asking.
 fn choose_among(
     mut offers: Vec<Offer>,
     choose: &mut dyn FnMut(&Event<'_>, u32) -> PullChoice,
@@ -208,17 +215,21 @@ impl Group {
         let pull = self.lease_chosen(max, choose)?;
         // The first round has set the lease, or its error was returned above.
         let mut pulled = Pulled { lease: pull.lease.unwrap_or(0), offers: pull.taken };
-        // The delivery must still be known after a crash. A range lease names its events, so the worker's
-        // lease is proof enough. With any other lease, only the state shows what was delivered.
+        // After a crash, the group must still know which events it has delivered. Try to replace the lease
+        // with a *range lease*, whose number encodes the range of its events. The worker then proves the
+        // delivery by presenting that number. With any other lease, the group's state must be saved first.
         let range_lease = self.0.lease_range(pulled.lease, &pulled.offers);
         pulled.lease = range_lease.unwrap_or(pulled.lease);
         let must_save_delivery = range_lease.is_none() && !pulled.is_empty();
-        // Another thread may have saved the state while `choose` ran. After a restart, the declined events
-        // would then block their keys until `ack_wait` is over, and lose an attempt.
+        // Another thread may have saved the state while `choose` ran, with the declined events still leased.
+        // Then save again. Otherwise, after a restart, those events would block their keys until `ack_wait`
+        // is over, and lose an attempt.
         let must_correct_save = pull.declined_version.is_some_and(|version| self.0.may_have_saved(version));
         if !must_save_delivery && !must_correct_save {
             return Ok(pulled);
         }
+        // `commit` saves the state, and waits for the replicas. If that fails, the worker gets no events, so
+        // give them back to the group.
         if let Err(error) = self.0.commit() {
             self.undo(&pulled);
             return Err(error);
@@ -238,7 +249,8 @@ impl Group {
             let declined = match self.run_round(&mut pull, choose) {
                 Ok(declined) => declined,
                 Err(error) if pull.taken.is_empty() => return Err(error),
-                // The next pull reports the error, after the events before it have been delivered.
+                // Deliver the events that were taken before the error. The next pull reports the error if it
+                // persists.
                 Err(_) => break,
             };
             let goes_on =
@@ -270,7 +282,8 @@ impl Group {
         if declined.has_events() {
             pull.declined_version.get_or_insert(leased_version);
         }
-        // A pull without a lease has no events to take back, so the 0 is never used.
+        // `take_back` finishes the skipped events, and leaves those after a `Stop` for a later pull. A pull
+        // without a lease has no events to take back, so the 0 is never used.
         self.0.take_back(pull.lease.unwrap_or(0), &declined.returned);
         let dead_lettered = self.0.fail(pull.lease, &declined.failed);
         offered.and(dead_lettered)?;
@@ -373,7 +386,8 @@ impl Group {
         delay: Option<Duration>,
         reason: &str,
     ) -> Result<Vec<Sequence>, GroupError> {
-        // The delay and `now` are rounded up to milliseconds, so that no event is delivered again too early.
+        // The delay is rounded up to milliseconds, so that no event is delivered again too early.
+        // `state.after` rounds the current time up in the same way.
         let delay_millis = delay.map(|it| it.as_nanos().div_ceil(1_000_000) as u64);
         let reason = cut_reason(reason);
         self.0.change_durably(|state| {
@@ -428,6 +442,7 @@ impl Group {
             Ok(())
         })?;
         self.0.commit()?;
+        // `commit` saves the state, but may put off storing the group's position, which retention reads.
         Ok(self.0.store_position()?)
     }
 }

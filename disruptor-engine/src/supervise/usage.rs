@@ -37,7 +37,8 @@ pub(crate) struct ThreadFiles(OnceLock<PathBuf>);
 impl ThreadFiles {
     /// Records the calling thread as the thread to measure.
     pub(crate) fn begin(&self) {
-        // The link leads to `PID/task/TID`.
+        // `/proc/thread-self` differs for each thread, so resolve it here, for other threads to read the
+        // files. The link leads to `PID/task/TID`, relative to `/proc`.
         if let Ok(thread) = fs::read_link("/proc/thread-self") {
             let _ = self.0.set(Path::new("/proc").join(thread));
         }
@@ -60,8 +61,9 @@ impl ProcessUsage {
     pub(crate) fn now() -> Option<Self> {
         let status = fs::read_to_string("/proc/self/status").ok()?;
         let threads = fs::read_dir("/proc/self/task").ok()?.flatten();
-        // `/proc/self/schedstat` covers only the main thread, so add up all threads.
+        // `/proc/self/schedstat` covers only the main thread, so add up all threads that exist now.
         let processor = threads.filter_map(|thread| processor_time(&thread.path().join("schedstat"))).sum();
+        // `VmRSS` is in KiB.
         Some(Self { processor, memory: field(&status, "VmRSS")? * 1024, threads: field(&status, "Threads")? })
     }
 }

@@ -3,6 +3,10 @@
 //! Gossip reports which server leads each pipeline, which leaders are willing to hand over, and which
 //! standbys could take over. Every server computes the same plan from this information. Each server then
 //! requests the leadership of the pipelines that the plan assigns to it.
+//!
+//! A *seat* is the leadership of one pipeline, and its *takers* are the standbys that could take it over. A
+//! replica gossips that it is *movable* if it would hand over, as a leader, or could take over, as a standby.
+//! A pipeline's *epoch* increases with each new leader. A *round* is one computation of the plan.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -72,7 +76,8 @@ impl Steadiness {
 
     /// Records the pipeline's latest status, for `is_movable`.
     fn note_status(&mut self, status: &Status, now: Instant) {
-        // A busy standby always lags, so it only has to reach the leader's position of the last check.
+        // A busy standby always lags. So it counts as caught up once its own position, `status.next`, has
+        // reached `goal`, which is where the leader was at the last check.
         self.has_caught_up = status.next >= self.goal;
         let leader_position = status.next.saturating_add_unsigned(status.lag);
         self.goal = leader_position;
@@ -89,10 +94,12 @@ impl Steadiness {
     /// Whether the balancer may move the leadership away from this server if it is the leader, or to it if it
     /// is a standby.
     fn is_movable(&self, role: Role, now: Instant) -> bool {
+        // Stable means that the pipeline has been healthy under one leader for `MIN_STABLE_TIME`.
         let is_stable = self.calm.is_some_and(|calm| now >= calm.since + MIN_STABLE_TIME);
         if role == Role::Leader {
             return is_stable;
         }
+        // After a request for the leadership, a standby waits for a backoff before it asks again.
         let may_ask_again = self.asked.as_ref().is_none_or(|asked| now >= asked.time + asked.delay);
         is_stable && self.has_caught_up && may_ask_again
     }
@@ -124,6 +131,7 @@ impl Balancer {
     /// Gossips this server's roles. If a round is due, also asks for the leaderships that the plan assigns to
     /// this server.
     pub(super) fn turn(&mut self, cluster: &Cluster) {
+        // This also updates what each replica's `Steadiness` knows, so it runs in every turn.
         cluster.register();
         let members = cluster.membership.members();
         let now = Instant::now();
@@ -148,7 +156,7 @@ impl Balancer {
     }
 }
 
-/// Returns the moves by which `server` takes over pipelines in this round.
+/// Returns the moves by which `server` takes over pipelines in this round, at most `MAX_MOVES`.
 fn moves_of_round<'a>(members: &'a Members, server: &str) -> Vec<Move<'a>> {
     let mut moves = plan(&seats(members));
     moves.retain(|planned| planned.to == server);
@@ -186,18 +194,22 @@ impl Cluster {
             self.forget_ended_promotion(replica, &status);
             replica.steadiness.note_status(&status, now);
 
+            // A leadership that an operator has chosen (`is_promoted`) stays where it is. Otherwise balancing
+            // is on, unless the configuration turns it off.
             let may_balance = !replica.record.is_promoted && self.options.balance != Some(false);
             let is_movable = may_balance && replica.steadiness.is_movable(status.role, now);
             if is_movable && status.role == Role::Leader {
-                // To the other servers, this gossip is an offer to hand over.
+                // To the other servers, this gossip is an offer to hand over. Record its time, because an
+                // operator's promotion of this server waits until no server can still act on the offer.
                 replica.steadiness.offered = Some(now);
             }
             self.gossip_role(name, &status, is_movable);
         }
     }
 
-    /// Once another server leads the pipeline, forgets that an operator promoted this server, unless a
-    /// promotion is still in progress.
+    /// Once another server leads the pipeline, forgets that an operator promoted this server, so that the
+    /// balancer may move the leadership here again. While a promotion is in progress, the other server is
+    /// expected to lead still, so nothing is forgotten.
     fn forget_ended_promotion(&self, replica: &mut Replica, status: &Status) {
         let has_other_leader = status.leader.as_deref().is_some_and(|leader| leader != self.node());
         let is_being_promoted = replica.steadiness.promotions > 0;
@@ -234,7 +246,8 @@ fn seats(members: &Members) -> Vec<Seat<'_>> {
     let mut seats = Vec::new();
     for member in members.iter() {
         for led in member.pipelines().filter(|it| it.role == membership::Role::Leader) {
-            // A former leader may still claim the role.
+            // A former leader may still gossip that it leads. `members.leader` picks the current one among
+            // those that claim the role.
             let is_current_leader = members.leader(&led.name).is_some_and(|it| it.name == member.name);
             if is_current_leader {
                 let takers = takers(members, led);
@@ -267,8 +280,8 @@ struct Move<'a> {
     to: &'a str,
 }
 
-/// A move that the plan could include. All servers must choose the same one, so the order of the fields
-/// matters.
+/// A move that the plan could include. The derived order compares the fields from first to last, so the
+/// largest `difference` wins. The other fields break ties, so that all servers choose the same move.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Candidate<'a> {
     /// How many more pipelines the leader has than the server that would take over.
@@ -306,6 +319,7 @@ fn best_candidate<'a>(unmoved: &[&Seat<'a>], counts: &BTreeMap<&str, usize>) -> 
             let difference = count(seat.leader).saturating_sub(count(to));
             // If two servers differ by only one pipeline, a move would just swap their counts.
             if difference > 1 {
+                // The largest `difference` wins. `index` and `to` break ties in the same way on every server.
                 best = best.max(Some(Candidate { difference, index, to }));
             }
         }

@@ -1,4 +1,7 @@
-//! Accepts the configuration keys of BadBatch, by renaming them before the file is read.
+//! Accepts the configuration keys of BadBatch, another server from which users may migrate. Its keys are
+//! renamed in the parsed document, before the document is read as this server's configuration.
+//!
+//! Keys are given as JSON pointers: `/server/bind` is the key `bind` in the table `server`.
 
 use disruptor_api::Problem;
 use disruptor_engine::config::{ConfigError, Document};
@@ -8,6 +11,7 @@ use serde_json::{Value, json};
 type Convert = fn(&Value) -> Option<Value>;
 
 const SAME: Convert = |_| None;
+/// Converts the name of an option, for example `Busy-Spin` to `busy_spin`.
 const CHOICE: Convert = |it| Some(it.as_str()?.to_lowercase().replace('-', "_").into());
 
 const CLUSTER: &str = "/server/cluster";
@@ -78,12 +82,15 @@ pub(super) fn has_defaults(document: &Document) -> bool {
 /// # Errors
 /// Returns the keys that can't be translated.
 pub fn translate_badbatch(document: &mut Document) -> Result<Vec<Problem>, ConfigError> {
+    // The steps below move and remove keys. This copy is for finding the line and column of each problem.
     let original = document.clone();
-    // Reading the configuration reports any errors with more detail.
+    // Leave an unreadable document as it is. Reading it as a configuration reports the errors in more detail.
     let Ok(written) = original.get::<Value>() else { return Ok(Vec::new()) };
     let mut translation =
         Translation { document, written: &written, warnings: Vec::new(), errors: Vec::new() };
     translation.remove_keys_without_equivalent();
+    // The next two steps must precede `rename_aliases`, which renames the joined `server.host`, and needs to
+    // know whether clustering is on.
     join_host_and_port(translation.document, &written)?;
     translation.apply_switches()?;
     translation.rename_aliases()?;
@@ -140,6 +147,7 @@ impl Translation<'_> {
     /// that table exists, it stays as it is.
     fn turn_into_cluster_table(&mut self, key: &str) -> Result<(), ConfigError> {
         self.document.replace(key, "{}")?;
+        // If `server.cluster` exists, `rename` only removes `key`.
         self.document.rename(key, CLUSTER);
         Ok(())
     }
@@ -166,8 +174,9 @@ impl Translation<'_> {
         Ok(())
     }
 
-    /// Converts and renames one key. `existing` is the value that its equivalent already has. That value
-    /// wins, with a warning if the two differ.
+    /// Converts the value of one BadBatch key, and renames the key to its equivalent. If the equivalent
+    /// already has a value, `existing`, that value stays and the BadBatch key is removed, with a warning if
+    /// the two values differ.
     fn rename_alias(
         &mut self,
         alias: &Alias,
@@ -196,7 +205,8 @@ impl Translation<'_> {
                 self.errors.push(problem.at(format!("/cluster/{key}")).help(help));
             }
         }
-        // A value of any other type stays, so that reading the configuration reports it.
+        // Remove `cluster` only if it is a table or null. Any other value stays, so that reading the
+        // configuration reports it as an error.
         let is_table_or_empty = self.written.get("cluster").is_some_and(|it| it.is_object() || it.is_null());
         if is_table_or_empty {
             self.document.remove("/cluster");

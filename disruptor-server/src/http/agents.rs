@@ -13,6 +13,7 @@ use super::blocking::blocking;
 use super::extract::Path;
 use super::problem::{ApiError, OtherResponses, json};
 
+/// Converts an agent's status into the API's type. Durations become seconds, and `latency` is the median.
 fn status(agent: AgentStatus) -> api::AgentStatus {
     build!(api::AgentStatus {
         name: agent.name,

@@ -15,6 +15,7 @@ const MAX_KEY_BYTES: usize = 1000;
 /// invalid, or if the request has several different ones.
 pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<Option<&str>, ApiError> {
     let mut keys = headers.get_all(IDEMPOTENCY_KEY).iter();
+    // A value that isn't ASCII text becomes the empty key, which is refused below.
     let Some(key) = keys.next().map(|key| key.to_str().unwrap_or_default()) else { return Ok(None) };
     if keys.any(|other| other != key) {
         return Err(ApiError::invalid_parameter("the request has several Idempotency-Keys").help("send one"));
@@ -22,7 +23,8 @@ pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<Option<&str>, ApiEr
     check_key(key).map(Some)
 }
 
-/// Returns the key in the value of an `Idempotency-Key` header.
+/// Returns the key in the value of an `Idempotency-Key` header, without any quotes around it. Fails if the
+/// key is empty or too long, has anything but visible ASCII characters, or has a reserved prefix.
 pub(super) fn check_key(key: &str) -> Result<&str, ApiError> {
     // The IETF draft for `Idempotency-Key` puts the key in quotes, but most clients omit them. Accept both
     // forms.
@@ -32,6 +34,8 @@ pub(super) fn check_key(key: &str) -> Result<&str, ApiError> {
         let detail = "the Idempotency-Key must have 1 to 1,000 ASCII characters, and no spaces";
         return Err(ApiError::invalid_parameter(detail));
     }
+    // The server gives ids with these prefixes to the events that it publishes itself, such as timers. A
+    // client's key must not collide with those ids.
     if let Some(reserved) = RESERVED.iter().find(|reserved| key.starts_with(**reserved)) {
         let detail = format!("an Idempotency-Key can't begin with `{reserved}`");
         return Err(ApiError::invalid_parameter(detail).help("add a prefix of your own"));

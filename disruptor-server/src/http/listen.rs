@@ -55,6 +55,8 @@ pub(crate) async fn serve(listener: TcpListener, app: Shared, router: Router) {
     let mut stops = app.stops();
     let mut logged_at = None;
     loop {
+        // The second branch removes the tasks of closed connections, so that `connections.len()` counts the
+        // open ones.
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
             Some(_) = connections.join_next(), if !connections.is_empty() => continue,
@@ -79,6 +81,7 @@ pub(crate) async fn serve(listener: TcpListener, app: Shared, router: Router) {
 /// Logs a warning if an OS limit has caused `error`, unless the last one was logged less than `LOG_INTERVAL`
 /// ago.
 fn log_os_limit(error: &std::io::Error, logged_at: &mut Option<Instant>) {
+    // There is advice only for errors that a limit causes.
     let Some(advice) = disruptor_engine::system::advice_for(&error.to_string()) else { return };
     if logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
         crate::util::log(format_args!("warning: cannot accept a connection, because {advice}"));
@@ -98,6 +101,8 @@ fn serve_or_refuse(
 ) {
     let max_sockets = app.pipelines.max_connections();
     remove_finished(refusals);
+    // A refused connection should stay open briefly, so that the client gets the response. That takes a file
+    // descriptor, so it is closed at once if too many sockets are open.
     let has_spare_socket = connections.len() + refusals.len() < max_sockets.saturating_add(SPARE_REFUSALS);
     match admit_connection(app, peer, connections.len(), max_sockets) {
         Ok(Admitted { acceptor, memory }) => {
@@ -180,7 +185,8 @@ fn refuse_and_close(stream: TcpStream, response: &str) {
     let Ok(mut stream) = stream.into_std() else { return };
     // The write can't block, and the response fits into the new socket's empty send buffer.
     let _ = std::io::Write::write_all(&mut stream, response.as_bytes());
-    // Closing a socket with an unread request would reset the connection.
+    // Discard what has arrived of the request. Closing a socket with an unread request resets the connection,
+    // and the client may then miss the response.
     let _ = std::io::Read::read(&mut stream, &mut [0; 4096]);
 }
 
@@ -193,6 +199,8 @@ async fn connect(stream: TcpStream, peer: SocketAddr, acceptor: Acceptor, app: S
     let keepalive =
         TcpKeepalive::new().with_time(Duration::from_secs(60)).with_interval(Duration::from_secs(20));
     let _ = SockRef::from(&stream).set_tcp_keepalive(&keepalive);
+    // Clones of a `Socket` share one TCP stream. One clone carries the requests, under TLS if there is any,
+    // and the other gives direct access to the TCP stream.
     let socket = Socket::new(stream);
     match acceptor {
         Acceptor::Plain => serve_connection(socket.clone(), socket, peer, app, router).await,
@@ -226,8 +234,12 @@ where
     })
     .await;
 
-    // The fast path's future is boxed, so that its memory is freed when a connection switches to hyper.
+    // The fast path, `quick::serve`, answers small publishes and calls without hyper, for as long as the
+    // requests suit it. Its future is boxed, so that its memory is freed when a connection switches to hyper.
     let rest = Box::pin(quick::serve(&mut stream, &app, &client)).await;
+    // `Request` has the bytes already read of a request that needs hyper. `Unread` means that the server is
+    // stopping, and the client may have sent more. That input is discarded, because closing a socket with
+    // unread input resets the connection, and the client may then miss its last response.
     let begun = match rest {
         quick::Rest::Request(begun) => begun,
         quick::Rest::Unread => return Box::pin(linger::discard_input(socket, &app)).await,
@@ -239,6 +251,7 @@ where
         // Box this future, so that the task of every other connection stays small.
         Box::pin(linger::discard_input(socket, &app)).await;
     }
-    // A WebSocket may still be open. It closes itself when the server stops.
+    // A WebSocket may still hold a clone of `connection`. `ended` completes when the last clone is dropped,
+    // so this task counts as an open connection until then. A WebSocket closes itself when the server stops.
     let _ = ended.await;
 }

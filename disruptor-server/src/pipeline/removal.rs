@@ -2,6 +2,8 @@
 //!
 //! A pipeline is deleted once its directory is renamed, which needs no file descriptor. Removing the files may
 //! fail for a while after that, for example at the limit of open files.
+//!
+//! `DEFINITION` is the file in a pipeline's directory that holds the pipeline's definition.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -19,13 +21,14 @@ const EXTENSION: &str = "deleted";
 /// The attempts span about a minute. After that, the server's next start removes the files.
 const MAX_ATTEMPTS: usize = 16;
 
-/// Removes the directory of a deleted pipeline, if the directory exists. After an error, the directory may be
-/// gone, but not durably.
+/// Removes the directory of a deleted pipeline, if the directory exists. An error means that the renaming has
+/// failed, or that it couldn't be synced. In the second case, the directory is gone, but a power failure
+/// could bring it back.
 pub(crate) fn remove_directory(directory: &Path) -> Result<(), Problem> {
     // Nothing changes before the renaming, so a crash leaves either a whole pipeline or none.
     let renamed = rename_as_deleted(directory)?;
     let synced = files::sync_parent(directory);
-    // The files go even if the sync has failed.
+    // Remove the files even if the sync has failed, because that may be what frees the disk.
     remove_files(renamed);
     match synced {
         Ok(()) => Ok(()),
@@ -52,8 +55,8 @@ fn handle_failed_sync(directory: &Path, error: &io::Error) -> Result<(), Problem
     if problem.cause == ProblemCause::DiskError {
         return Err(problem.help("check the disk, and delete the pipeline again"));
     }
-    // The sync may have lacked a file descriptor. The deletion must succeed even then, because deleting a
-    // pipeline is how an operator frees some.
+    // The sync may have failed for lack of a file descriptor. The deletion must succeed even then, because
+    // deleting a pipeline is how an operator frees descriptors.
     log(format_args!("warning: {}", problem.text));
     Ok(())
 }
@@ -90,8 +93,8 @@ fn try_to_remove(directory: &Path) -> io::Result<()> {
     // of its files. A failed sync doesn't stop the removal, which may be what frees the disk.
     let _ = files::sync_parent(directory);
     // Remove the definition durably before the other files, because an earlier release would open any
-    // directory that has a definition. The sync may fail for lack of a file descriptor, but removing the file
-    // needs none.
+    // directory that has a definition. At the limit of open files, removing the definition still works, but
+    // the sync fails, so its error is ignored.
     let definition = directory.join(DEFINITION);
     if fs::remove_file(&definition).is_ok() {
         let _ = files::sync_parent(&definition);

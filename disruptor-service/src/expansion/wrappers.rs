@@ -1,4 +1,9 @@
 //! Creates the wrappers of the stages that run in this process.
+//!
+//! A *wrapper* is the service's code around the user's handler of a stage. A *plain* stage has no state and
+//! is no effect. The code that `disruptor!` generates calls these functions, with `stage` as an index into
+//! `D::STAGES`. `has_handler` is false, or `initial` is `None`, if the user has passed `Elsewhere` for the
+//! stage. The `Wiring` has what the wrappers of one run need, and lists the stages that other processes run.
 
 use disruptor_pipeline::Elsewhere;
 
@@ -88,7 +93,9 @@ pub fn effect<D: Declaration>(
     Ok(if is_here { Some(wiring.effect(stage, takes_end_of_batch)) } else { None })
 }
 
-/// Creates the collector, unless another process has the log.
+/// Creates the collector, the built-in last stage that releases replies and outputs. Returns `None` if
+/// another process has the log, because the collector runs in that process.
 pub fn collector<D: Declaration>(wiring: &mut Wiring<D>) -> Option<Collector<D>> {
+    // The field holds the collector's settings, and the method takes them to build the collector.
     if wiring.collector.is_some() { Some(wiring.collector()) } else { None }
 }

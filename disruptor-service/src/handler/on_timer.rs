@@ -1,13 +1,14 @@
 //! Finds a state's own `on_timer` method, for the expansions of `state_as_json!` and `state_as_binary!`.
 //!
-//! `Method(state, State::on_timer).fire(…)` calls [`Forward`] if the method has the right signature.
-//! Otherwise the compiler borrows the receiver, and finds [`Report`].
+//! The expansions call `Method(state, State::on_timer).fire(…)`, and method resolution picks the trait.
+//! [`Forward`] takes `Method` by value, so it wins if `on_timer` is a method with the right signature.
+//! Otherwise the compiler borrows the receiver, and finds [`Report`], which is implemented for `&Method`.
 
 use super::context::Context;
 
 /// Provides `on_timer` for a type that has no such method.
 pub trait NoMethod {
-    /// Unlike a method, it has a size, so that a constant can tell the two apart.
+    /// Its size is 1, while a method's function item has the size 0. The macros tell the two apart by that.
     #[allow(non_upper_case_globals, reason = "it stands in for the method")]
     const on_timer: u8 = 0;
 }
@@ -29,7 +30,8 @@ impl<S, F: FnOnce(&mut S, u64, &mut Context)> Forward for Method<'_, S, F> {
         let Method(state, on_timer) = self;
         let replays_earlier_release = !context.has_exact_timers();
         if replays_earlier_release {
-            // That release never called `on_timer`, and a replay must give the same results.
+            // The entry was written by an earlier release, whose macros never called `on_timer`. A replay
+            // must give the same results, so treat the timer as unhandled here too.
             context.report_unhandled_timer()
         } else {
             on_timer(state, id, context)

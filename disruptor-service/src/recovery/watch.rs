@@ -1,5 +1,13 @@
 //! Keeps a run that isn't live in step with the manifest and the skips, and records the manifest when the run
 //! goes live.
+//!
+//! A *run* lasts from a recovery to a failure or a stop, and is *live* once this replica leads and has
+//! replayed its log. Its *plan* is the manifest that it has derived from the stored one and from this build's
+//! stages. `RunError::Replan` ends the run, and starts another one with a new plan. A run's *ports* are the
+//! data that its stages share with the service's threads.
+//!
+//! The *decisions* are an operator's, and are stored in a note of the log: the *skips* of calls that have
+//! failed, and the sequence below which a divergence is accepted.
 
 use disruptor_engine::Stream;
 use disruptor_journal::Sequence;
@@ -20,8 +28,9 @@ pub(crate) struct Watch {
     pub(crate) note_version: u64,
     /// The end of the log at which a leader has made the plan. `None` if a standby has made it.
     pub(crate) planned_at: Option<Sequence>,
-    /// The skips with which the run has started, and the last version of their note that had the same.
+    /// The skips with which the run has started.
     pub(crate) skips: Vec<Skip>,
+    /// The version of the decisions' note that was last checked.
     pub(crate) skips_version: Option<u64>,
     /// The [`Decisions::accepted_below`] with which the run has started.
     pub(crate) accepted_below: Sequence,
@@ -37,8 +46,9 @@ impl Watch {
         self.adopt_manifest(log, ports, next)
     }
 
-    /// Fails if the run no longer fits the decisions. A new skip needs a new plan at once. Otherwise this
-    /// replica could apply the skipped call, if its build doesn't fail at that call.
+    /// Fails with `Replan` if the stored decisions have changed so that the run can't go on. A new skip must
+    /// end the run at once. Otherwise this replica could apply the skipped call, if its build doesn't fail at
+    /// that call.
     fn check_decisions(&mut self, log: &Stream) -> Result<(), RunError> {
         let version = Some(log.note_version(decisions::NOTE));
         if version == self.skips_version {
@@ -49,8 +59,9 @@ impl Watch {
         if self.fits(&decisions) { Ok(()) } else { Err(RunError::Replan) }
     }
 
-    /// Adopts a new manifest, or fails if the run can't go on under it. A manifest reaches a standby before
-    /// the entries to which it applies.
+    /// Adopts a newly stored manifest, or fails with `Replan` if the run can't go on under it. `next` is the
+    /// first entry that the run hasn't read. A manifest reaches a standby before the entries to which it
+    /// applies.
     fn adopt_manifest(&mut self, log: &Stream, ports: &Ports, next: Sequence) -> Result<(), RunError> {
         let version = log.note_version(manifest::NOTE);
         if version == self.note_version {
@@ -61,6 +72,8 @@ impl Watch {
         if stored == self.stored {
             return Ok(());
         }
+        // The run can go on only if the new manifest changes neither how the entries that it has read are
+        // handled, nor how its stages run.
         if !self.has_same_rules_below(&stored, next) || !self.planned.runs_like(&stored) {
             return Err(RunError::Replan);
         }
@@ -70,7 +83,8 @@ impl Watch {
 
     /// Whether `other` has the same rules as the plan for the entries below `next`, which the run has read.
     fn has_same_rules_below(&self, other: &Manifest, next: Sequence) -> bool {
-        // From `strict_from` on, stricter rules apply to timers and outputs.
+        // From `strict_from` on, stricter rules apply to timers and outputs. The two manifests may disagree
+        // on that sequence as long as the run has reached neither.
         let ours = self.planned.strict_from;
         let theirs = other.strict_from;
         let no_read_entry_is_strict = ours >= next && theirs >= next;
@@ -90,8 +104,9 @@ impl Watch {
         if decisions.is_tentative {
             return false;
         }
-        // A decision with which the run has started may be gone, because a new leader undoes what a former
-        // one hasn't replicated.
+        // The skips must be exactly those with which the run has started. A decision may also have gone,
+        // because a new leader undoes what a former one hasn't replicated. So check too that the accepted
+        // divergence is still accepted.
         let has_same_skips = decisions.skips == self.skips;
         let still_accepts_divergence = decisions.accepted_below >= self.accepted_below;
         has_same_skips && still_accepts_divergence
@@ -107,7 +122,8 @@ impl Watch {
     /// Whether the plan has a change that takes effect only after `end`, the end of the log.
     fn has_unplaced_change(&self, end: Sequence) -> bool {
         // A standby doesn't know where the log ends, so it plans each change at `UNRECORDED`, the highest
-        // sequence.
+        // sequence. The changes checked here are the removal of a stage that sent messages (`messages_from`),
+        // a rebuild of the states, a new stateful stage (`first`), and a reshard.
         let plan = &self.planned;
         if plan.messages_from == UNRECORDED || plan.rebuilt_at == UNRECORDED {
             return true;
@@ -116,7 +132,8 @@ impl Watch {
         stateful.any(|stage| stage.first > end || stage.resharded_at > end)
     }
 
-    /// Whether a leader has planned changes while the log ended elsewhere than at `end`.
+    /// Whether this run, as a leader, has planned changes for the end of the log, and the log no longer ends
+    /// there. `end` is where it ends now.
     fn has_changes_for_other_end(&self, end: Sequence) -> bool {
         let Some(end_when_planned) = self.planned_at else { return false };
         end_when_planned != end && self.planned != self.stored
@@ -153,9 +170,11 @@ impl Watch {
 
     /// Returns the planned manifest as it must be stored for a leader that goes live now.
     fn manifest_to_record(&self, log: &Stream, ports: &Ports, build: u32) -> Manifest {
+        // `recorded_at` makes each change that has no sequence yet take effect at the end of the log.
         let mut manifest = self.planned.clone().recorded_at(log.next_sequence());
         if self.may_differ_from_last_leader(&manifest, ports, build) {
-            // This tells the standbys to adopt a later snapshot.
+            // When the standbys see these fields, they replace their states with a snapshot that this leader
+            // takes after `build_from`.
             manifest.build = build;
             manifest.build_from = log.next_sequence();
         }
@@ -165,12 +184,14 @@ impl Watch {
         manifest
     }
 
-    /// Whether the last leader had another `build`, or may have had other states than this run.
+    /// Whether the last leader ran a version other than `build`, or may have had other states than this run.
     fn may_differ_from_last_leader(&self, manifest: &Manifest, ports: &Ports, build: u32) -> bool {
         // A build is identified by its version. Earlier releases don't record it in the manifest, but the
         // last leader had at least the version of the log's latest entry.
         let version_of_log = ports.version.get();
         let last_build = i64::from(manifest.build).max(version_of_log);
+        // `shares_states` is false if this run began no later than the last upgrade, up to which the
+        // replicas' states may differ.
         last_build != i64::from(build) || !manifest.shares_states(self.first)
     }
 }

@@ -1,9 +1,13 @@
 //! Names one of the outputs, or one of the follow-up calls, that an entry has caused.
+//!
+//! An *entry* is an event of the service's log. A *follow-up call* is a call that an effect makes to its own
+//! service.
 
 use disruptor_journal::Sequence;
 use serde::{Deserialize, Serialize};
 
-/// Every run arrives at the same causes in the same order, so the last stored one tells which are repeats.
+/// Every replay of the log produces the same causes in the same order. So an output or a follow-up call is a
+/// repeat unless its cause comes after the last stored one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(from = "(Sequence, u32)", into = "(Sequence, u32)")]
 pub(crate) struct Cause {

@@ -45,6 +45,7 @@ pub(crate) struct Presence {
 pub(crate) struct ExitWatch {
     pub(crate) node: String,
     has_exited: watch::Receiver<bool>,
+    /// Keeps the node's entry in `Presence::watches` valid, so that later watches share the same pings.
     _shared: Arc<watch::Receiver<bool>>,
 }
 
@@ -56,12 +57,14 @@ impl ExitWatch {
     /// Waits until [`has_exited`](Self::has_exited) changes.
     pub(crate) async fn changed(&mut self) {
         if self.has_exited.changed().await.is_err() {
+            // The task that pings has ended, so the value can't change any more.
             std::future::pending().await
         }
     }
 }
 
 impl Presence {
+    /// Starts the task that responds to the pings for this node. No other node is pinged until it is watched.
     pub(crate) fn start(client: &Client, runtime: &Handle, settings: &Settings) -> Self {
         let presence = Self {
             client: client.clone(),
@@ -104,7 +107,8 @@ async fn respond(client: Client, subject: String) -> Option<()> {
 }
 
 /// Pings a node, and tells `exited` whether that node has exited, until nobody watches any more. Returns
-/// `None` if the NATS client closes first.
+/// `None` if the NATS client closes first. `lease` is the leader's lease, after which an absence no longer
+/// counts as an exit.
 async fn ping(client: Client, subject: String, lease: Duration, exited: watch::Sender<bool>) -> Option<()> {
     let inbox = client.new_inbox();
     let statistics = client.statistics();
@@ -148,7 +152,8 @@ impl Evidence {
             return false;
         }
         let absence = now - *self.absent_since.get_or_insert(now);
-        // After a reconnect of our own, an absence proves nothing, because the node may be reconnecting too.
+        // An absence counts only if the other node has responded since our last connect to NATS. Otherwise it
+        // may be reconnecting too, or may run an older release that never responds to pings.
         let was_seen_on_this_connection = self.seen_on == Some(connection);
         // After one lease period, the absence no longer counts: the node may have restarted with an older
         // release that never responds to pings.

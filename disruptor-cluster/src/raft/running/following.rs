@@ -1,4 +1,12 @@
 //! Watches a leader, through a call that stays open until something changes or the leader is gone.
+//!
+//! A *call* here is a request to another node, and not a service's call. A *history* is the id of a Raft log.
+//! An operator's *recovery* begins a new history, with a higher `generation`. A *vote* is a term with its
+//! leader.
+//!
+//! A `Standing` is what a replica has said about itself, such as its history and its vote. A follower sends
+//! its leader a `Report`, which says for example whether the follower could lead. The leader replies with a
+//! `View`, which says whether it serves, and whether it counts the follower as a member and can reach it.
 
 use std::convert::Infallible;
 use std::io;
@@ -36,6 +44,7 @@ impl Replica {
     /// replaced. Returns true if this replica was following that leader when the watch ended. It wasn't if,
     /// for example, the leader never replied, or turned out to be a former leader.
     pub(super) async fn follow(&self, leader: &Standing) -> io::Result<bool> {
+        // A peer is looked up by the id of its data directory, `disk`. This fails if it isn't connected.
         let Ok(peer) = self.endpoint.peers.get(leader.member.disk) else { return Ok(false) };
         self.join_history(&peer, leader).await?;
         Ok(self.watch_leader(&peer, leader).await)
@@ -48,14 +57,17 @@ impl Replica {
         if self.history().is_some() {
             return Ok(());
         }
-        // A recovery may have dropped events that this replica has acknowledged, and has only in its former
-        // log. The application may have stored results of them, such as a service's outputs. Within one
-        // history, such events are either the leader's too, or were never committed.
+        // `self.salvaged` marks the end of the events that this replica has only in a former Raft log. A
+        // recovery may have dropped such events although this replica has acknowledged them, and the
+        // application may have stored their results, such as a service's outputs. So they must be compared if
+        // the leader's history comes from a recovery, and isn't the one from which this replica's events come
+        // (`past`). Within one history, the leader either has those events too, or they were never committed.
         let follows_recovery = history.generation > 0 && self.past.history() != Some(history);
         let salvaged = if follows_recovery { self.salvaged } else { None };
         let has_events = self.machine.stream.committed() > 0 || salvaged.is_some();
-        // Even events that began in the leader's history must be compared. This replica may be a restored
-        // copy of the group's only voter, and may have accepted other events since the restore.
+        // Compare this replica's events with the leader's, even if they come from the leader's history. This
+        // replica may be a restored copy of the group's only voter, and may have accepted other events since
+        // the restore.
         let can_join = !has_events || {
             let leaders_stream = self.origin(peer.member.disk, leader.history).await?;
             leaders_stream.continues(&self.machine, salvaged).await?
@@ -76,6 +88,8 @@ impl Replica {
     /// following the leader at that moment.
     async fn watch_leader(&self, peer: &Peer, leader: &Standing) -> bool {
         let mut reports = self.report.subscribe();
+        // This future keeps the end of the leader's events up to date in `self.following`. It is created
+        // outside the loop, so that its call stays open from one `watch_once` to the next.
         let mut tracking = pin!(self.track_end(peer));
         // The view in the leader's last reply.
         let mut known_view = None;
@@ -98,13 +112,15 @@ impl Replica {
                 }
                 // The next call carries the new report.
                 WatchEvent::ReportChanged => {}
-                // Watch as a new follower would, because the leader then sends its commit again.
+                // Send the next call without a view, as a new follower would. The leader then announces its
+                // last commit again.
                 WatchEvent::CommitOverdue => known_view = None,
                 WatchEvent::Ended => break known_view.is_some(),
             }
         };
         if was_following && self.vote().leader == leader.replica {
-            // Let an election begin without waiting for the lost leader's lease to run out.
+            // This replica's vote still names the lost leader. End that leader's lease, so that an election
+            // needn't wait for the lease to run out.
             self.end_lease().await;
         }
         self.set_following(Following::Nobody(None));
@@ -123,8 +139,8 @@ impl Replica {
     ) -> WatchEvent {
         let report = reports.borrow_and_update().clone();
         let has_replied = known_view.is_some();
-        // A successor ends the wait only if the leader has replied. Otherwise `watch_leader` checks for a
-        // successor when the reply comes.
+        // A successor is a leader that has won a later election. Before this leader's first reply, a
+        // successor doesn't end the wait, because `watch_leader` checks for one when that reply comes.
         let has_ended = || (self.knows_successor_of(leader) && has_replied) || self.leading().is_some();
         tokio::select! {
             biased;
@@ -145,6 +161,7 @@ impl Replica {
         vote.is_won && vote > leader.vote
     }
 
+    /// Stores what this replica knows about its leader, and wakes the subscribers only if that has changed.
     pub(super) fn set_following(&self, following: Following) {
         self.following.send_if_modified(|known| {
             let has_changed = *known != following;
@@ -158,6 +175,7 @@ impl Replica {
     /// its next append renews the lease.
     pub(super) async fn end_lease(&self) {
         let vote = self.vote();
+        // There is a lease to end only if another replica has won the election.
         if vote.is_won && vote.leader != self.id {
             let last_log_id = None;
             let request = TransferLeaderRequest::new(vote.into(), vote.leader, last_log_id);

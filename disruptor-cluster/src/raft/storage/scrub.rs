@@ -1,5 +1,9 @@
 //! Checks and repairs the files that a replica has beside its stream, while the replica is open. Everything
 //! here waits for the disk.
+//!
+//! These files are Raft's log, Raft's checkpoint, and `replica.json`. The type of `replica.json` is
+//! `NatsCheckpoint`, because the NATS backend stores its state there. A `Site` is the replica's directory.
+//! Each `report` callback takes a message about damage that was found.
 
 use std::io;
 use std::path::Path;
@@ -12,8 +16,8 @@ use super::site::{Site, log_name};
 use super::wal;
 use crate::replication::checkpoint::NatsCheckpoint;
 
-/// Checks a log that is in use and keeps its records since `from`, and reports any damage. Returns whether
-/// the replica must be opened again.
+/// Checks an open Raft log, and reports any damage. Returns whether the replica must be opened again. `from`
+/// is the first record that the log's retention must keep.
 fn scrub_log(
     log: &Log,
     directory: &Path,
@@ -25,12 +29,17 @@ fn scrub_log(
     // The first reading holds no lock, so that an intact log delays no write.
     let Some(suspected) = wal::find_damage(directory, end)? else { return Ok(false) };
 
-    // The log's own retention may have got in the way, so read the files again while they are at rest.
+    // The log's retention may have removed a file during that reading, which looks like damage. So lock the
+    // log, and read its files again.
     let mut files = log.wal();
     let Some(end) = files.end() else { return Ok(true) };
+    // `suspend` closes the files until the next write. A *spare* is a segment that is prepared but has no
+    // records yet, so a damaged spare can simply be removed. If either step fails, the result of the first
+    // reading counts.
     let removed = files.suspend().and_then(|()| files.remove_damaged_spare(from));
     let damage = if removed.is_ok() { wal::find_damage(directory, end)? } else { Some(suspected) };
-    // `report` waits for the application, which may be waiting for a write.
+    // Unlock the log before reporting. `report` waits for the application, which may itself be waiting for a
+    // write to the log.
     drop(files);
 
     if let Ok(Some(spare)) = removed {
@@ -59,18 +68,20 @@ impl Site {
         let stored = lock(&machine.stored);
         // A closed replica has no checkpoint in memory.
         let checkpoint = stored.as_ref().ok_or_else(wal::closed)?;
+        // `self.checkpoint()` reads the file. If that fails, rewrite the file from the copy in memory.
         if self.checkpoint().is_err() {
             self.write_checkpoint(checkpoint)?;
             report(format!("{} was damaged, and is rewritten", machine.checkpoint_path.display()));
         }
         self.repair_replica_file(report)?;
+        // `repair_replica_file` rewrites only a damaged `replica.json`, so handle a missing one here.
         if matches!(NatsCheckpoint::stored(&self.directory), Ok(None)) {
             NatsCheckpoint::create(&self.directory, self.key.id).map_err(io::Error::other)?;
             report(format!("`replica.json` was missing from {}, and is rewritten", self.directory.display()));
         }
         let log_directory = self.raft().join(log_name(checkpoint.replica));
         let (first_needed_record, _) = checkpoint.log;
-        // The next checkpoint must not wait while the log is read.
+        // Unlock the checkpoint, so that writing the next one needn't wait while the log is read.
         drop(stored);
         scrub_log(&machine.log, &log_directory, first_needed_record, report)
     }

@@ -3,8 +3,13 @@
 //! Appends don't wait for replies, but arrive in their order, because they share a connection. Any error ends
 //! the stream of appends, and openraft then begins another one from what the follower has confirmed.
 //!
-//! Announcing a commit costs the follower a wake-up, so that is delayed. The last commit must still be
-//! announced, so only a request whose own entries will cause another one may leave it out.
+//! A request *announces* a commit by carrying the id of the leader's last committed entry. That wakes the
+//! follower, so announcements are delayed. The last commit must still be announced. A request may therefore
+//! omit the announcement only if it has uncommitted entries, whose commit will cause another request.
+//!
+//! A *flight* is a request that awaits its reply. A *vote* is a term with its leader, and a *link* is the
+//! connection to the follower's node. A follower that *trails* gets its entries less often, to save the
+//! leader's CPU time.
 
 use std::collections::VecDeque;
 use std::io;
@@ -39,7 +44,8 @@ const COMMIT_DELAY: Duration = Duration::from_millis(5);
 /// caches.
 const BULK_COMMIT_DELAY: Duration = Duration::from_millis(20);
 
-/// After an append of this size, a follower doesn't [trail](Trailing), because larger ones would save little.
+/// An append of this size or more doesn't pause a follower that [trails](Trailing), because gathering even
+/// larger appends would save little.
 const MAX_TRAILING_BYTES: usize = 512 << 10;
 
 const MAX_IN_FLIGHT_APPENDS: usize = 64;
@@ -52,6 +58,8 @@ const APPEND_TIMEOUT: Duration = Duration::from_secs(2);
 type Appended = Result<AppendResult<Types>, RPCError<Types>>;
 
 impl NetStreamAppend<Types> for Client {
+    /// Returns a stream that sends the requests from `input` to the follower, and yields their replies in
+    /// order.
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
@@ -62,7 +70,8 @@ impl NetStreamAppend<Types> for Client {
     {
         Box::pin(async move {
             let mut input = input.fuse();
-            // Look up the link only after this wait, because openraft's backoff delays the first request.
+            // Wait for the first request, and only then look up the link. After an error, openraft's backoff
+            // delays that request, and the follower may reconnect meanwhile.
             let Some(first) = input.next().await else { return Ok(futures_util::stream::empty().boxed()) };
             let mut appends = Appends {
                 client: self,
@@ -114,7 +123,7 @@ struct Appends<'a, S> {
     input: futures_util::stream::Fuse<S>,
     flights: VecDeque<Flight>,
     bytes: usize,
-    /// When the oldest flight became the oldest.
+    /// When the oldest flight became the oldest. Its timeout counts from then.
     heard: Instant,
     /// The job that encodes and queues a large request. No later request may be sent before it has ended.
     encoding: Option<BoxFuture<'static, ()>>,
@@ -123,8 +132,8 @@ struct Appends<'a, S> {
     announced: Option<Instant>,
     trailing: Option<Trailing<'a>>,
     timer: Pin<Box<Sleep>>,
-    /// An error ends the stream. A former leader's openraft polls it to its end, and purges nothing before
-    /// that.
+    /// Whether the stream has yielded an error, after which it must end. On a former leader, openraft polls
+    /// the stream to its end, and purges no entries before that.
     has_failed: bool,
 }
 
@@ -154,6 +163,8 @@ impl<S> Appends<'_, S> {
         let committed = self.announce_commit(&request, now, delay);
         let previous = request.prev_log_id.map(Into::into);
         let entries = request.entries.into_iter().map(Into::into).collect();
+        // `checked` is the range of calls whose outputs a service has checked on the leader. The follower
+        // needn't check those again.
         let checked = self.client.network.log.stream().checked();
         let append = Protocol::Append { vote, previous, entries, committed, checked };
         let reply =
@@ -162,13 +173,15 @@ impl<S> Appends<'_, S> {
             // This request is now the oldest in flight, so its timeout starts.
             self.heard = now;
         }
+        // `settle` compares a conflict with `acknowledged`, to detect a follower that has lost entries.
         self.flights.push_back(Flight { reply, vote, acknowledged: self.client.acknowledged(vote), bytes });
         self.bytes += bytes;
         // This request replaces any request without entries that was held back.
         self.held = None;
     }
 
-    /// Starts the job for a large append, and returns the future of the reply.
+    /// Encodes and queues a large append on another thread, and returns the future of the reply. On Raft's
+    /// thread, the encoding would hold up all groups and connections of this node.
     fn send_in_job(&mut self, append: Protocol) -> Pending {
         let request = self.client.request(append);
         let link = Arc::clone(&self.link);
@@ -178,14 +191,15 @@ impl<S> Appends<'_, S> {
         reply
     }
 
-    /// Whether no job is encoding a request any more. If one is, its end wakes the task.
+    /// Polls the job that encodes a large request, and returns true if it has ended or there is none.
+    /// Otherwise the job's end wakes this task.
     fn has_encoded(&mut self, context: &mut Context<'_>) -> bool {
         self.encoding.take_if(|job| job.poll_unpin(context).is_ready());
         self.encoding.is_none()
     }
 
-    /// Holds back a trailing follower's next entries until `end`. There is no pause if this request leaves
-    /// the follower behind the log, or if its size in `bytes` is large.
+    /// Holds back a trailing follower's next entries until `end`. It does so only if `request` ends with the
+    /// log's last entry, and its size, `bytes`, is below `MAX_TRAILING_BYTES`.
     #[inline]
     fn pause_if_trailing(&mut self, request: &AppendEntriesRequest<Types>, bytes: usize, end: Instant) {
         let Some(trailing) = &mut self.trailing else { return };
@@ -212,6 +226,7 @@ impl<S> Appends<'_, S> {
         request.leader_commit.map(Into::into)
     }
 
+    /// Makes the stream end at its next poll, and converts the error for openraft.
     fn fail(&mut self, error: io::Error) -> RPCError<Types> {
         self.has_failed = true;
         unreachable(error).into()
@@ -228,6 +243,8 @@ impl<S> Appends<'_, S> {
         self.bytes -= bytes;
         self.heard = Instant::now();
         assert!(self.bytes == 0 || !self.flights.is_empty(), "only appends in flight count as bytes");
+        // `check` fails, and makes this replica reopen, if the reply says that a newer Raft log has replaced
+        // this replica's.
         match self.client.check(reply?)? {
             Reply::Appended(last) => {
                 self.client.acknowledge(vote, last);
@@ -256,8 +273,8 @@ impl<S> Appends<'_, S> {
             self.trailing = None;
             return;
         }
-        // There is only one permit, so that only one follower trails. If this follower holds it already,
-        // `try_acquire` fails, and the follower goes on trailing.
+        // All followers share one permit, so that only one of them trails. If this follower holds the permit
+        // already, `try_acquire` fails, and `self.trailing` stays as it is.
         if let Ok(_permit) = permits.try_acquire() {
             self.trailing = Some(Trailing { _permit, until: None });
         }
@@ -275,7 +292,9 @@ impl<S> Appends<'_, S> {
             && self.bytes < MAX_IN_FLIGHT_BYTES
             && let Poll::Ready(Some(request)) = self.input.poll_next_unpin(context)
         {
-            // A request without entries is held back briefly, since one with entries may replace it.
+            // A request without entries only announces a commit. Hold it back briefly, since one with entries
+            // may replace it. If it replaces a held request, it keeps that one's due time, so that a series
+            // of such requests can't delay the announcement forever.
             if request.entries.is_empty() {
                 let due = match self.held.take() {
                     Some(replaced) => replaced.due,
@@ -331,7 +350,8 @@ impl<S> Appends<'_, S> {
 
     /// Polls the timer, which fires at `due` or earlier.
     fn poll_timer(&mut self, due: Instant, context: &mut Context<'_>) -> Poll<()> {
-        // A timer that is too early stays as it is until it fires, because setting it costs a system call.
+        // Setting the timer costs a system call. So a timer that is set for before `due` is left to fire
+        // early, and is only then set again.
         let is_too_late = due < self.timer.deadline();
         let has_fired_early = self.timer.is_elapsed() && due > self.timer.deadline();
         if is_too_late || has_fired_early {
@@ -344,14 +364,15 @@ impl<S> Appends<'_, S> {
 impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> Stream for Appends<'_, S> {
     type Item = Appended;
 
-    /// Sends what openraft has ready, and returns the next reply. Until that reply is there, it does the work
-    /// that a timer makes due.
+    /// Sends the requests that openraft has ready, and returns the next reply. While it waits for that reply,
+    /// it sends a held request that is due, ends a trailing follower's pause, and checks the timeout.
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Appended>> {
         let this = &mut *self;
         if this.has_failed {
             return Poll::Ready(None);
         }
         loop {
+            // This also sends the requests that it takes from openraft.
             this.take_requests(context);
             if let Poll::Ready(reply) = this.poll_oldest_reply(context) {
                 let appended = this.settle(reply).map_err(|error| this.fail(error));

@@ -1,7 +1,8 @@
 //! TLS 1.3 between nodes that share a secret, without certificates.
 //!
 //! Each secret yields an Ed25519 key. A node presents the key of its first secret as a raw public key (RFC
-//! 7250), and accepts the key of any of its secrets. So secrets can be rotated like those of gossip.
+//! 7250), and accepts the key of any of its secrets. So secrets can be rotated like those of gossip: append
+//! the new secret on all nodes, then move it to the front, and then remove the old one.
 
 use std::io;
 use std::sync::Arc;
@@ -30,11 +31,13 @@ pub(crate) struct Tls {
 }
 
 impl Tls {
-    /// Returns `None` if there is no secret.
+    /// Sets up both ends of TLS, each of which presents its key and checks the other's. Returns `None` if
+    /// there is no secret.
     #[expect(deprecated, reason = "the other provider needs cmake on some systems")]
     pub(crate) fn new(secrets: &[Secret]) -> Option<Self> {
         let own = Arc::new(key(secrets.first()?));
         let provider = Arc::new(ring::default_provider());
+        // The public keys that a peer may present. `cert` holds one raw public key, and no certificate.
         let keys = secrets.iter().flat_map(|secret| key(secret).cert).collect();
         let verifier = Arc::new(Verifier { keys, algorithms: provider.signature_verification_algorithms });
         let mut client = ClientConfig::builder_with_provider(Arc::clone(&provider))
@@ -48,12 +51,14 @@ impl Tls {
             .expect("ring has TLS 1.3")
             .with_client_cert_verifier(verifier)
             .with_cert_resolver(Arc::new(AlwaysResolvesServerRawPublicKeys::new(own)));
+        // Turn session resumption off at both ends, so that every connection checks the peer's key.
         client.resumption = Resumption::disabled();
         server.send_tls13_tickets = 0;
         Some(Self { connector: Arc::new(client).into(), acceptor: Arc::new(server).into() })
     }
 
     pub(crate) async fn connect(&self, socket: TcpStream) -> io::Result<Socket> {
+        // rustls requires a server name, but `Verifier` ignores it.
         let name = ServerName::from(socket.peer_addr()?.ip());
         Ok(Box::new(self.connector.connect(name, socket).await?))
     }
@@ -65,6 +70,7 @@ impl Tls {
 
 /// Derives an Ed25519 key pair from a secret. The raw public key takes the place of a certificate.
 fn key(secret: &Secret) -> CertifiedKey {
+    // The derived 32 bytes are the private key's seed. rustls takes the key in the PKCS #8 format.
     let der =
         PrivatePkcs8KeyDer::from([&PKCS8_PREFIX[..], &secret.derive(b"disruptor-cluster raft")].concat());
     let key = ring::sign::any_eddsa_type(&der).expect("any 32 bytes are a seed");

@@ -1,4 +1,5 @@
-//! Brings the requests of a service's couriers to the server that leads their receiver.
+//! Brings the requests of a service's couriers to the server that leads their receiver. A *courier* is a
+//! thread of the sending service, which delivers the messages of a channel.
 //!
 //! This only carries bytes, and keeps no state. A request that fails may or may not have arrived, and the
 //! leader may change while it travels. Both are safe: the sender keeps each message in its outbox until the
@@ -15,12 +16,14 @@ use disruptor_service::__private::Relay;
 
 use crate::cluster::{Cluster, wire};
 
-/// Longer than a receiver waits for its log, so that its reason arrives.
+/// Longer than a receiver waits for its log. If that wait times out, the sender therefore gets the receiver's
+/// reason, and not a timeout of its own.
 const TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Returns the function through which a service sends the messages of its channels to a receiving service
 /// that another server leads.
 pub(in crate::cluster) fn relay(cluster: &Arc<Cluster>) -> Relay {
+    // The service keeps this function, which must not keep the cluster alive.
     let cluster = Arc::downgrade(cluster);
     Arc::new(move |service, request| {
         let cluster = cluster.upgrade().ok_or("the server is stopping")?;
@@ -39,6 +42,8 @@ impl Cluster {
         let leader = self.other_leader(service).ok_or("the receiver has no leader")?;
         let mut bytes = wire::message(wire::CHANNELS, &service);
         bytes.extend_from_slice(request);
+        // Only a response that begins with `wire::CHANNELS` comes from the receiving service. `Ok(None)`
+        // means that the leader couldn't be reached.
         match self.backend().request(&leader, bytes, TIMEOUT) {
             Ok(Some(response)) if response.first() == Some(&wire::CHANNELS) => Ok(response[1..].to_vec()),
             Ok(Some(_)) => {

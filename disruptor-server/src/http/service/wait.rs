@@ -52,6 +52,8 @@ pub(super) async fn run_query(
 ) -> Result<Replied, RequestError> {
     let query = || service.backend.query(name, body, identity, limits);
     let responding = send_patiently(app, service, limits.arrived, limits.timeout, query).await?;
+    // `after` is a sequence that the service must have processed before it answers, or negative if there is
+    // none.
     let waits_for_sequence = limits.after >= 0;
     if waits_for_sequence {
         wait_for_reply_after(app, service, responding, limits.after).await
@@ -74,7 +76,9 @@ async fn wait_for_reply_after(
         replied = &mut responding => return replied,
         _ = stops.wait_for(|stops| *stops) => {}
     }
-    // The server is stopping, and a query that still waits for its sequence must not delay that.
+    // The server is stopping, and a query that still waits for its sequence must not delay the stop.
+    // `processed` is the first sequence that the service hasn't processed. If it is past `sequence`, the
+    // query no longer waits for that, so its reply is awaited.
     let still_waits = service.status().processed <= sequence;
     if still_waits {
         return Err(RequestError::Stopping);
@@ -83,8 +87,9 @@ async fn wait_for_reply_after(
     responding.await
 }
 
-/// Calls `send`, and while the service is busy or recovering, calls it again after each change of the
-/// service. Returns the last error if the request's `patience` runs out, or the server stops.
+/// Calls `send`. While that fails because the service is busy or recovering, calls it again whenever the
+/// service makes progress or changes its status. Returns the last error if the server stops, or once
+/// `timeout` has passed since `arrived`. A recovery is awaited for at most `RECOVERY_TIMEOUT`.
 pub(super) async fn send_patiently<T>(
     app: &App,
     service: &ServiceHost,
@@ -92,13 +97,14 @@ pub(super) async fn send_patiently<T>(
     timeout: Duration,
     send: impl Fn() -> Result<T, RequestError>,
 ) -> Result<T, RequestError> {
-    // Most requests succeed at once, so the first attempt doesn't listen for changes. It may therefore have
-    // missed one, and is repeated without waiting.
+    // Most requests succeed at once, so the first attempt doesn't listen for changes. If it fails, a change
+    // may have been missed, so the loop makes the second attempt without waiting.
     match send() {
         Err(error) if patience(&error, timeout).is_some() => {}
         sent => return sent,
     }
     loop {
+        // Start to listen before the attempt, so that a change right after the attempt isn't missed.
         let changed = service.backend.changed();
         let error = match send() {
             Ok(sent) => return Ok(sent),
@@ -125,6 +131,8 @@ fn patience(error: &RequestError, timeout: Duration) -> Option<Duration> {
 /// Waits until the service changes. Returns false if the deadline passes first, or the server stops.
 pub(super) async fn wait_for_change(app: &App, changed: Changed, deadline: Instant) -> bool {
     let mut stops = app.stops();
+    // Check the deadline first. The `select!` prefers a change, so a service that keeps changing would
+    // otherwise keep the caller retrying past the deadline.
     if Instant::now() >= deadline {
         return false;
     }

@@ -8,6 +8,13 @@
 //! 2. The manifest is stored and replicated, because the next entries depend on it.
 //! 3. The service's own entries may enter the log, so that overdue timers come before the first call.
 //! 4. The gate accepts calls.
+//!
+//! A *run* lasts from a recovery to a failure or a stop, and is *live* once this replica leads and has
+//! replayed its log. Its *plan* is the manifest that it runs under, and is kept in its `Watch`.
+//! `RunError::Replan` makes the supervisor start another run, with a new plan. A run's *ports* are the data
+//! that its stages share with the service's threads. The *gate* admits entries to the log, and isn't one of
+//! the ring's gates. The *collector* is the built-in last stage. A *marker* is an empty slot of the ring,
+//! which makes the stages run.
 
 use std::time::{Duration, Instant, SystemTime};
 
@@ -45,6 +52,7 @@ impl<D: Declaration> Run<D> {
             return Ok(Duration::ZERO);
         }
         self.adopt_snapshot()?;
+        // A standby gets here in every turn, and `update` wakes all waiters, so call it only for a change.
         if lock(&self.shared.current).status.phase != Phase::Standby {
             self.shared.update(|current| current.status.phase = Phase::Standby);
         }
@@ -63,10 +71,13 @@ impl<D: Declaration> Run<D> {
         }
     }
 
-    /// Checks the log's notes for a new list of effects, manifest or skip.
+    /// Applies what the leader has stored in the log's notes: its list of effects, its manifest, and the
+    /// calls that it skips. Fails with `Replan` if the run can't go on with those.
     fn follow_notes(&self) -> Result<(), RunError> {
         let ports = &self.handle.ports;
         let mut watch = lock(&self.handle.watch);
+        // Mark the effects that the leader doesn't have. On a standby, they skip their calls instead of
+        // waiting for the leader.
         effects::compare(&self.log, ports, &watch.planned);
         watch.follow(&self.log, ports, self.log.committed())?;
         Ok(())
@@ -79,7 +90,8 @@ impl<D: Declaration> Run<D> {
         self.handle.ports.wake_at_sequence.set(self.target.end);
     }
 
-    /// Cancels the wake-up at the target, and tells the tracking of crashes that the recovery has ended.
+    /// Cancels the wake-up at the target. Also reports the end of the recovery to the `Isolation`, if there
+    /// is one, with which a server finds out what has crashed its process.
     fn end_replay(&self) {
         let ports = &self.handle.ports;
         ports.wake_at_sequence.set(Sequence::MAX);
@@ -90,6 +102,7 @@ impl<D: Declaration> Run<D> {
     /// so that the next run starts from the leader's states.
     fn adopt_snapshot(&mut self) -> Result<(), RunError> {
         let Some(new_build_from) = self.adopts_snapshot_after() else { return Ok(()) };
+        // With this option, the next run wouldn't load the snapshot anyway.
         if self.shared.config.ignores_snapshots {
             return Ok(());
         }
@@ -129,9 +142,12 @@ impl<D: Declaration> Run<D> {
         Ok(end)
     }
 
-    /// Makes the run live. The module's documentation gives the reasons for the order of the steps.
+    /// Makes the run live. The service's own entries, such as overdue timers, come before the first call. The
+    /// module's documentation gives the reasons for the order of the steps.
     fn go_live(&mut self) -> Result<(), RunError> {
         let end = self.log.next_sequence();
+        // The log must account for the stored outputs and snapshots. Then the manifest is stored and
+        // replicated, because the next entries depend on it.
         self.check_history(end)?;
         self.record_manifest(end)?;
         self.allow_own_entries(end);
@@ -154,7 +170,8 @@ impl<D: Declaration> Run<D> {
         self.shared.gate.connect(&self.log, ports.due().call);
         let was_live = ports.is_live.set(true);
         assert!(!was_live, "a run goes live once");
-        // If an earlier run has set `live_from`, that sequence stays.
+        // `live_from` says that no other replica has answered a call from that sequence on. If an earlier run
+        // has set it, that sequence stays.
         lock(&self.shared.current).live_from.get_or_insert(end);
     }
 
@@ -163,13 +180,15 @@ impl<D: Declaration> Run<D> {
         let ports = &self.handle.ports;
         // Each open session gets a whole grace period to reconnect.
         lock(&ports.sessions).lead(nanos(SystemTime::now()), self.shared.config.grace_nanos());
-        // If a channel is full, this makes the gate refuse clients from the first call on.
+        // This logs the deliveries that receivers have confirmed. If a channel is full, it also makes the
+        // gate refuse clients' calls, so it must precede the first call.
         self.deliveries.write(&self.shared.gate, ports, self.shared.config.max_backlog);
         courier::start(&self.shared, ports).map_err(Failure::no_thread)?;
         Ok(())
     }
 
-    /// Fails unless the log, which ends at `end`, accounts for the stored outputs and snapshots.
+    /// Fails if the stored outputs or snapshots reach beyond `end`, the end of the log, or if the replay has
+    /// produced outputs that differ from the stored ones.
     fn check_history(&self, end: Sequence) -> Result<(), Failure> {
         let handled_below = self.preconditions.handled_below;
         if end < handled_below {
@@ -193,6 +212,8 @@ impl<D: Declaration> Run<D> {
         self.check_plan(&watch, end)?;
         let has_changed = self.store_plan(&mut watch)?;
         drop(watch);
+        // `has_unreplicated_notes` is set if an earlier wait for the standbys was cut short, or if an
+        // operator has forced a skip since then.
         let must_wait = has_changed || lock(&self.shared.current).has_unreplicated_notes;
         if must_wait && !self.shared.wait_for_standbys(&self.log) {
             // The wait fails only if the service is stopping. `Replan` then starts no other run.
@@ -203,14 +224,15 @@ impl<D: Declaration> Run<D> {
 
     /// Fails unless the run may go live with its planned manifest, and a log that ends at `end`.
     fn check_plan(&self, watch: &Watch, end: Sequence) -> Result<(), RunError> {
-        // A change such as a new stateful stage applies from the end of the log on. If the plan doesn't have
-        // `end` for it, a new run must plan again.
+        // A change such as a new stateful stage must take effect at `end`. If the plan has another sequence
+        // for such a change, a new run must plan again.
         if watch.is_premature(end) {
             return Err(RunError::Replan);
         }
         let was_planned_as_standby = watch.planned_at.is_none();
         if was_planned_as_standby {
-            // Only a leader can tell whether a removed effect still has calls, so check that now.
+            // Fail if the plan removes an effect that still has calls to handle, unless `removed_stage`
+            // allows that. Only a leader can tell, so the check was left out when the plan was made.
             pending_effect(&watch.stored, &watch.planned, &self.log.pending_effects()?, &self.shared.config)?;
         }
         Ok(())
@@ -220,6 +242,8 @@ impl<D: Declaration> Run<D> {
     fn store_plan(&self, watch: &mut Watch) -> Result<bool, Failure> {
         let old_generation = watch.stored.generation;
         watch.record(&self.log, &self.handle.ports, self.shared.config.version)?;
+        // `announce` stores the list of effects for the standbys, and removes the positions of all other
+        // effects.
         let has_other_effects = effects::announce(&self.log, &watch.planned)?;
         Ok(has_other_effects || watch.stored.generation != old_generation)
     }
@@ -228,7 +252,8 @@ impl<D: Declaration> Run<D> {
     fn save_new_states(&mut self) {
         let standbys_must_adopt = self.adopts_snapshot_after().is_some();
         if self.preconditions.has_resharded {
-            // A later build couldn't repeat this build's reshard. So write the states now, and wait for that.
+            // This run has divided a shard's states among other workers, with this build's `reshard`. A later
+            // build couldn't repeat that, so write the states now, and wait for the write.
             self.write_snapshot(Instant::now().checked_add(self.shared.config.timeout));
         } else if self.preconditions.needs_snapshot {
             // No stored snapshot has these states. The flag makes the leader request one in a later turn.
@@ -252,8 +277,9 @@ impl<D: Declaration> Run<D> {
         let has_channels = !D::TARGETS.is_empty();
         let has_overdue_call = || self.handle.ports.due().call <= nanos(SystemTime::now());
         if has_channels && has_overdue_call() {
-            // The tick moves the log's time to the present. Without it, the call's messages would get its
-            // old due time. After a restore from a backup, a halted channel could take them for old messages.
+            // A scheduled call is overdue. The tick is an entry that moves the log's time to the present.
+            // Without it, the messages that the call sends would carry the call's old due time. After a
+            // restore from a backup, a halted channel could take them for old messages.
             drop(gate.append(Entry::Tick, SystemTime::now()));
         }
         // Overdue timers of all workers fire before the first call.
