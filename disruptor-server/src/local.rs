@@ -39,9 +39,12 @@ impl Local {
         let mut definitions = Config::open_any(file, &mut kinds)?.pipelines;
         read_stdin_by_default(&mut definitions);
         let first_name = definitions.first().map(|definition| definition.name.clone());
+        // `watch_signals` creates a tokio runtime of its own, so it must run outside any runtime of the
+        // caller.
         let is_interrupted = disruptor_cluster::outside_runtime(watch_signals).map_err(Error::Start)?;
         let mut pipelines = start_pipelines(definitions, data, &kinds)?;
-        // `false` sorts first, so this moves the file's first pipeline back to the front.
+        // `start_pipelines` has reordered the pipelines. Move the file's first pipeline back to the front:
+        // only its key is `false`, which sorts first.
         pipelines.sort_by_key(|pipeline| Some(&pipeline.spec().name) != first_name.as_ref());
         Ok(Self { pipelines, is_interrupted, quiet_at: None })
     }
@@ -96,7 +99,8 @@ fn start_pipelines(
 ) -> Result<Vec<Pipeline>, Error> {
     let mut pipelines = Vec::new();
     while !waiting.is_empty() {
-        // Validation has ruled out cycles, so some pipeline publishes to none that is still waiting.
+        // Take a pipeline whose targets have all started. Validation has ruled out cycles, so there always is
+        // one.
         let next = waiting.iter().position(|definition| !publishes_to_any(definition, &waiting)).unwrap_or(0);
         let mut definition = waiting.remove(next);
         definition.retention.get_or_insert(Retention::Size(DEFAULT_KEEP_BYTES));
@@ -116,6 +120,8 @@ fn watch_signals() -> std::io::Result<Arc<AtomicBool>> {
     let is_interrupted = Arc::new(AtomicBool::new(false));
     let flag = Arc::clone(&is_interrupted);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
+    // `signal` needs a current runtime. The handlers are installed before the thread starts, so that they are
+    // in place when this function returns.
     let context = runtime.enter();
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;

@@ -5,6 +5,9 @@
 //! the expiry, the token's hash and the pipeline's name. Servers store no tickets. The key is a secret of the
 //! server, because the hashes of tokens aren't secret. A user's ticket ends with `.USER`, which is in base64
 //! and signed too.
+//!
+//! A client with an API *token* requests a ticket, and passes it to the browser. A `Grant` is a token's hash
+//! and rights. A *user's ticket* also names an end user, whom a service then sees as the caller.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -82,10 +85,12 @@ pub(crate) fn check_secret(secret: Option<&Secret>) -> Vec<Problem> {
         return Vec::new();
     }
     let text = format!("`ticket_secret` must have at least {MIN_SECRET_BYTES} bytes");
+    // The empty JSON pointer means the secret itself. The caller prefixes its place in the configuration.
     vec![Problem::new(text).at("").help("generate a secret with: openssl rand -hex 32")]
 }
 
-/// Derives a key, so that a signature is useless to other protocols that use the same secret.
+/// Derives the signing key from a secret. Other protocols, such as gossip, may use the same secret. With a
+/// derived key, a ticket's signature is of no use to an attacker there.
 fn key(secret: &str) -> hmac::Key {
     let derived = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes()), b"disruptor tickets 1");
     hmac::Key::new(hmac::HMAC_SHA256, derived.as_ref())
@@ -98,8 +103,9 @@ fn token_id(grant: &Grant) -> String {
 
 /// Returns the text that a ticket's signature covers. `user` is in base64.
 fn signed_text(expiry: u64, grant: &Grant, pipeline: &str, user: Option<&str>) -> String {
-    // Different tickets must have different texts. The prefix `user.` can't be mistaken for an expiry, and
-    // base64 has no dot, so the user's end is clear.
+    // The text is `EXPIRY.HASH.PIPELINE`, and for a user's ticket `user.USER.EXPIRY.HASH.PIPELINE`. No two
+    // tickets get the same text: the word `user` can't be mistaken for an expiry, and base64 has no dot, so
+    // it is clear where `USER` ends.
     let user = user.map_or_else(String::new, |user| format!("user.{user}."));
     format!("{user}{expiry}.{}.{pipeline}", grant.sha256)
 }
@@ -121,8 +127,9 @@ pub(crate) fn names_user(ticket: &str) -> bool {
 }
 
 impl TicketKeys {
-    /// Derives the keys from the `configured` secret, or else from the gossip secrets in `cluster`. A single
-    /// server without a configured secret keeps a generated one in the directory `data`.
+    /// Derives the keys from the `configured` secret, or else from the cluster's gossip secrets. `cluster` is
+    /// `None` on a single server, which without a configured secret keeps a generated one in the directory
+    /// `data`.
     pub(crate) fn new(configured: Option<&Secret>, cluster: Option<&[Secret]>, data: &Path) -> Self {
         let keys = match (configured, cluster) {
             (Some(secret), _) => vec![key(secret.reveal())],
@@ -165,7 +172,8 @@ impl TicketKeys {
         }
     }
 
-    /// Returns a ticket. The first call may write to the disk.
+    /// Returns a signed ticket for the token `grant` and this pipeline, which expires at the Unix time
+    /// `expiry_seconds`. The first call may write a new secret to the disk.
     pub(crate) fn issue(
         &self,
         grant: &Grant,
@@ -199,10 +207,13 @@ impl TicketKeys {
     /// ticket may have expired.
     fn authenticate(&self, ticket: &str, grants: &[Arc<Grant>], pipeline: &str) -> Option<Authentic> {
         let ticket = Ticket::parse(ticket)?;
+        // A server that has no secret has issued no ticket, so checking one never creates a secret.
         let may_create = false;
         let keys = self.keys(may_create).ok()?;
         let token = grants.iter().find(|token| ticket.is_signed_for(token, pipeline, &keys))?;
         let expiry = UNIX_EPOCH.checked_add(Duration::from_secs(ticket.expiry_seconds))?;
+        // A plain ticket returns its token's grant. A user's ticket gets a narrower one, for this pipeline
+        // only.
         let grant = match ticket.user {
             None => Arc::clone(token),
             Some(user) => Arc::new(user_grant(token, user, pipeline, expiry)?),

@@ -1,4 +1,5 @@
-//! A node's identity: its name, and its incarnation under that name.
+//! A node's identity in the gossip protocol, which the library `foca` implements. It consists of the node's
+//! name, and a *generation* that orders the identities with that name.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::SocketAddr;
@@ -50,6 +51,8 @@ impl foca::Identity for Identity {
         None
     }
 
+    /// `foca` keeps one identity for each "address". Nodes are told apart by their names, and not by their
+    /// sockets, so this returns the hash of the name.
     fn addr(&self) -> u64 {
         self.key
     }

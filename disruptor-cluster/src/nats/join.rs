@@ -6,6 +6,12 @@
 //!
 //! The checkpoint says that a snapshot is needed until the last step, so a restart begins again. Positions
 //! are written last, so that none passes an event or a dead letter that the replica lacks.
+//!
+//! The *log* is the pipeline's replicated log in JetStream, and the *checkpoint* stores how far this replica
+//! has read it. A *snapshot* is here the leader's state at one record of the log: its consumers, timers and
+//! dead letters, but not its events. `next`, in both, is the sequence after the last event. A *term* lasts
+//! from one election to the next, and its *ballot* orders it among the terms. To *move a stream aside* is to
+//! keep its files under another name, and start an empty replica.
 
 use std::ops::Range;
 
@@ -69,6 +75,8 @@ impl StreamCopy<'_> {
         if self.checkpoint.next != snapshot.next {
             return self.copy_events(rpc, snapshot).await;
         }
+        // The events are complete. `next_letter` is set while the leader has further pages of dead letters.
+        // The current page is stored in the snapshot's `term`.
         if let Some(from) = snapshot.next_letter
             && let Some(theirs) = &mut snapshot.term
         {
@@ -114,9 +122,12 @@ impl StreamCopy<'_> {
         if !continues_replica {
             return Err(self.gap());
         }
+        // `take_events` compares the events that this replica already has, and appends the others.
         match self.take_events(first, &lengths, &bytes)? {
             Taken::Yes => self.checkpoint.next = first + lengths.len() as Sequence,
+            // An acknowledged event differs. The retry begins with a new snapshot, and compares all events.
             Taken::Foreign => return Err(self.gap()),
+            // An unacknowledged event differs, so the stream must be truncated first.
             Taken::After(next) => return Ok(Step::After(next)),
         }
         self.snapshot = Some(snapshot);
@@ -138,6 +149,8 @@ impl StreamCopy<'_> {
             }
             OwnEvents::Truncate => {
                 self.plan_copy(common, &snapshot);
+                // Truncate the stream at `common`. The checkpoint asks for a snapshot, so the join then
+                // begins again.
                 Ok(Step::After(Next::Cut(common)))
             }
             // `Reset` moves the stream aside, and starts an empty replica at sequence 0.
@@ -150,6 +163,7 @@ impl StreamCopy<'_> {
     /// `common`.
     fn judge_own_events(&self, common: Sequence, own_end: Sequence) -> OwnEvents {
         let has_extra_events = common < own_end;
+        // A stream that has events but has never had a leader wasn't replicated until this join.
         let was_local_stream = self.checkpoint.leader.is_none() && own_end > 0;
         if has_extra_events && was_local_stream {
             // These events were never replicated, so this may be their only copy.
@@ -179,7 +193,9 @@ impl StreamCopy<'_> {
         self.checkpoint.needs_snapshot = true;
     }
 
-    /// Takes over the snapshot's timers, leader and term, and keeps the snapshot for the next steps.
+    /// Takes over the snapshot's timers, leader and term, and keeps the snapshot for the next steps. The
+    /// timers must be stored before the events are copied, because those events may show that a timer has
+    /// fired.
     fn accept_snapshot(&mut self, snapshot: Snapshot) -> Result<(), Error> {
         self.replica.add_timers(&snapshot.timers)?;
         let term = snapshot.term.as_ref().map(|it| &it.term);
@@ -217,7 +233,8 @@ impl StreamCopy<'_> {
         if !is_later_term {
             return false;
         }
-        // A majority must have accepted the later term, or else this replica's own history must allow it.
+        // Follow the later term if a majority has accepted it. Before that, follow it only if this replica
+        // isn't ahead of where the term's leader was at its election, which `is_admitted_by` checks.
         theirs.is_established || self.is_admitted_by(&theirs.term)
     }
 
@@ -262,6 +279,7 @@ impl StreamCopy<'_> {
         let mut from = events.start;
         while from < events.end {
             let Page { first, lengths, bytes } = self.fetch(rpc, snapshot, from..events.end).await?;
+            // Replace the batch's events with all events of the page.
             let keep_from = first;
             fill(&mut batch, first, &lengths, &bytes, keep_from);
             if let Some(difference) = self.first_difference(&batch)? {
@@ -294,12 +312,14 @@ impl StreamCopy<'_> {
         else {
             return Err(self.gap());
         };
+        // Drop any events from `to` on. Their bytes stay in `bytes`, but only `lengths` says what is read.
         let max_events = (to - first).max(0) as usize;
         lengths.truncate(max_events);
         Ok(Page { first, lengths, bytes })
     }
 
-    /// Applies the rest of a snapshot once its events are stored.
+    /// Applies the rest of a snapshot once its events are stored: the consumers' states, the last page of
+    /// dead letters, and the positions. The checkpoint then continues in the log after the snapshot's record.
     fn finish_join(&mut self, snapshot: Snapshot) -> Result<(), Error> {
         let progress: Vec<Progress> = snapshot.progress.into_iter().map(Into::into).collect();
         self.replace_consumers(&progress)?;
@@ -320,7 +340,8 @@ impl StreamCopy<'_> {
         Ok(())
     }
 
-    /// Replaces the checkpoint's consumers with the leader's, and removes the others from the stream.
+    /// Replaces the consumers' positions in the checkpoint with the leader's. A consumer that the checkpoint
+    /// had, and that the leader lacks, is also removed from the stream.
     fn replace_consumers(&mut self, progress: &[Progress]) -> Result<(), Error> {
         let positions = progress.iter().map(|it| (it.consumer.clone(), it.position)).collect();
         let before = std::mem::replace(&mut self.checkpoint.positions, positions);

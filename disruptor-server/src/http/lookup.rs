@@ -26,9 +26,12 @@ pub(super) fn find(app: &App, name: &str) -> Result<Arc<Hosted>, ApiError> {
 
 /// Returns the error that says why no pipeline with this name is open.
 fn explain_absence(app: &App, name: &str) -> ApiError {
-    // When this server's replica appears, `is_replicated` turns true and `may_have` turns false. Ask
-    // `may_have` first: in the other order, both could be false, and an existing pipeline would get a 404.
+    // `may_have` is true while the cluster may have the pipeline, but this server has no replica of it yet.
+    // When the replica appears, `is_replicated` turns true and `may_have` turns false. So ask `may_have`
+    // here, before `is_replicated` below. In the other order, both could be false, and an existing pipeline
+    // would get a 404.
     let cluster_may_have_it = app.cluster.as_ref().is_some_and(|cluster| cluster.may_have(name));
+    // The pipeline exists, but has failed to open.
     if let Some(mut problems) = app.pipelines.failure(name) {
         add_problem_of_replica(app, name, &mut problems);
         return ApiError::problems(StatusCode::SERVICE_UNAVAILABLE, problems);
@@ -37,6 +40,7 @@ fn explain_absence(app: &App, name: &str) -> ApiError {
     if is_replicated(app, name) {
         return ApiError::later(format!("this server's replica of `{name}` isn't open yet"));
     }
+    // This program declares a service with this name, so the pipeline will exist once the service starts.
     if cluster.has_service(name) {
         let reason = cluster.problem().unwrap_or_else(|| "this server is joining the cluster".to_owned());
         return ApiError::later(format!("the service `{name}` hasn't started yet: {reason}"));
@@ -50,7 +54,8 @@ fn explain_absence(app: &App, name: &str) -> ApiError {
     no_such_pipeline(name)
 }
 
-/// Adds what keeps this server's replica from working, such as the servers that a migration still waits for.
+/// Adds the reason why this server's replica doesn't work, such as the servers that a migration from NATS
+/// still waits for. Adds nothing if that reason repeats one of `problems`.
 fn add_problem_of_replica(app: &App, name: &str, problems: &mut Vec<Problem>) {
     let status = app.cluster.as_ref().and_then(|cluster| cluster.status(name));
     let Some(cause) = status.and_then(|status| status.problem) else { return };
@@ -70,6 +75,7 @@ fn no_such_pipeline(name: &str) -> ApiError {
 /// if there are too many to list.
 pub(super) fn suggest_pipelines(app: &App, access: &Access, failure: ApiError) -> ApiError {
     let names = app.pipelines.list().into_iter().map(|it| it.pipeline.spec().name.clone());
+    // Take one name more than the limit, to find out whether there are too many.
     let names: Vec<_> = names.filter(|name| access.allows(app, name)).take(MAX_LISTED_NAMES + 1).collect();
     if names.is_empty() || names.len() > MAX_LISTED_NAMES {
         return failure;
@@ -89,6 +95,7 @@ pub(super) fn find_led(app: &App, name: &str) -> Result<Arc<Hosted>, ApiError> {
     }
 }
 
+/// Whether this server runs a replica of the pipeline. The pipeline itself may not be open yet.
 pub(super) fn is_replicated(app: &App, name: &str) -> bool {
     app.cluster.as_ref().is_some_and(|cluster| cluster.status(name).is_some())
 }
@@ -97,6 +104,8 @@ pub(super) fn is_replicated(app: &App, name: &str) -> bool {
 pub(super) fn service_of(hosted: &Hosted) -> Result<Arc<ServiceHost>, ApiError> {
     hosted.pipeline.service().cloned().ok_or_else(|| {
         let name = hosted.pipeline.spec().name.as_str();
+        // This server runs no service on this pipeline, so explain why. A service `NAME` has two pipelines,
+        // its log `NAME` and `NAME-outputs`. The definitions of both name the service.
         let (detail, help) = match hosted.pipeline.spec().service.as_deref() {
             Some(service) if service == name => (
                 format!("this server has the log of `{name}`, but doesn't run the service"),

@@ -1,5 +1,8 @@
 //! Runs the examples in a pipeline's definition. Stages that would send or write events just pass them on
 //! instead.
+//!
+//! An example has the events to publish (`given`). For some stages, it lists the events that the stage must
+//! pass on (`passes`), or the reasons for which it must reject events (`refuses`).
 
 use std::fmt::Display;
 use std::path::Path;
@@ -48,6 +51,7 @@ pub(crate) fn run_examples(
     kinds: &StageKinds,
     directory: &Path,
 ) -> Result<Vec<ExampleResult>, Vec<Problem>> {
+    // In a dry run, the stages with side effects are replaced by stages that pass every event on.
     let kinds = kinds.dry_run();
     Pipeline::validate(definition, &kinds)?;
     let mut results = Vec::new();
@@ -65,6 +69,7 @@ pub(crate) fn run_examples(
     Ok(results)
 }
 
+/// Publishes the example's events, waits for the stages, and returns how the results differ from the example.
 fn run(pipeline: &Pipeline, example: &Example) -> Result<Vec<Difference>, Problem> {
     let receipts = publish_given(pipeline, example)?;
     wait_for_stages(pipeline)?;
@@ -85,6 +90,7 @@ fn publish_given(pipeline: &Pipeline, example: &Example) -> Result<Vec<Receipt>,
         let data = event.to_string();
         receipts.push(publisher.publish(Message::new(&data).json()).map_err(failed)?);
     }
+    // Events are committed in order, so it is enough to wait for the last.
     if let Some(last) = receipts.last() {
         last.wait().map_err(failed)?;
     }
@@ -107,9 +113,11 @@ fn wait_for_stages(pipeline: &Pipeline) -> Result<(), Problem> {
 fn compare_passes(pipeline: &Pipeline, example: &Example) -> Result<Vec<Difference>, Problem> {
     let mut differences = Vec::new();
     for (stage, expected) in &example.passes {
+        // This reader returns only the events that the stage has passed on, with the maps applied.
         let mut reader = pipeline.reader(Some(stage), Start::First).map_err(failed)?;
         let mut found = Vec::new();
         while let Some(event) = reader.try_next().map_err(failed)? {
+            // A payload that isn't JSON is compared as a JSON string.
             let text = String::from_utf8_lossy(event.payload()).into_owned();
             found.push(serde_json::from_slice(event.payload()).unwrap_or(Value::String(text)));
         }
@@ -124,13 +132,15 @@ fn compare_passes(pipeline: &Pipeline, example: &Example) -> Result<Vec<Differen
     Ok(differences)
 }
 
-/// Finds the stages whose reasons for rejecting events don't contain the texts that the example expects.
+/// Finds the stages that reject other events than the example expects. A stage's reasons are compared in
+/// order, and each must contain the expected text. A dead letter counts as a rejection.
 fn compare_refusals(
     pipeline: &Pipeline,
     example: &Example,
     receipts: &[Receipt],
 ) -> Result<Vec<Difference>, Problem> {
     let mut differences = Vec::new();
+    // The runtime is needed only because `Pipeline::outcome` is async.
     let runtime = tokio::runtime::Builder::new_current_thread().build().map_err(failed)?;
     for (stage, expected) in &example.refuses {
         let mut found = Vec::new();

@@ -10,8 +10,8 @@ use rustix::io::Errno;
 /// Returns the problem of a pipeline whose stream can't be opened.
 pub(super) fn unopened(error: &Error) -> Problem {
     let Some(damage) = error.damage() else { return stream_failed(error) };
-    // A read that fails with an I/O error is reported as damage too. But it may succeed later, so it gets a
-    // cause of its own.
+    // `error.damage()` also counts a read that has failed with `EIO` as damage. Unlike real damage, such a
+    // read may succeed later, so it gets the cause `Unreadable`.
     let cause = match cause_of_stream(error) {
         ProblemCause::DiskError => ProblemCause::Unreadable,
         _ => ProblemCause::Damage,
@@ -24,7 +24,8 @@ pub(super) fn stream_failed(error: &Error) -> Problem {
     build!(Problem { cause: cause_of_stream(error), ..Problem::new(system::explain(error)) })
 }
 
-/// `context` says what has failed, such as "cannot write FILE".
+/// Returns the problem for a failed operation on a file. `context` says what has failed, such as "cannot
+/// write FILE".
 pub(crate) fn file_failed(context: &str, error: &io::Error) -> Problem {
     let text = format!("{context}: {}", system::explain(error));
     build!(Problem { cause: cause_of(error), ..Problem::new(text) })
@@ -42,6 +43,7 @@ fn cause_of_stream(error: &Error) -> ProblemCause {
 }
 
 fn cause_of(error: &io::Error) -> ProblemCause {
+    // `NoRoom` stands for any exhausted resource: disk space, file descriptors or memory.
     match Errno::from_io_error(error) {
         Some(Errno::NOSPC | Errno::MFILE | Errno::NFILE | Errno::NOMEM) => ProblemCause::NoRoom,
         Some(Errno::IO) => ProblemCause::DiskError,

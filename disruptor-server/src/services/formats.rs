@@ -18,7 +18,8 @@ pub(super) struct Formats<D: Declaration> {
     parse: Parse<D::Input>,
     pub(super) syntax: Syntax,
     pub(super) show: Show<D::Reply>,
-    /// `None` if the service's types may lack serde's traits.
+    /// The conversions for binary calls, which use postcard. `None` if the user has given own conversions,
+    /// because the service's types may then lack serde's traits.
     pub(super) binary: Option<BinaryFormat<D>>,
 }
 
@@ -56,14 +57,15 @@ fn parse_input<T: DeserializeOwned + Any>(body: &[u8]) -> Result<T, BoxError> {
     }
 }
 
-/// Returns what a body is to `parse_input`, for an input of the type `T`.
+/// Returns how `parse_input` treats a body for an input of the type `T`: as the input itself, or as JSON.
 fn input_syntax<T: Any>() -> Syntax {
     let input_type = TypeId::of::<T>();
     let is_unparsed = input_type == TypeId::of::<Vec<u8>>() || input_type == TypeId::of::<String>();
     if is_unparsed { Syntax::Encoded } else { Syntax::Json }
 }
 
-/// Appends a reply as JSON. A `Vec<u8>` is shown like an event's data, and not as an array of numbers.
+/// Appends a reply as JSON. A `Vec<u8>` doesn't become an array of numbers. Like an event's data, it is
+/// written as the JSON that it holds, or else as a string, or else as `{"base64": ...}`.
 #[inline]
 fn show_reply<T: Serialize + Any>(reply: T, into: &mut Vec<u8>) -> serde_json::Result<()> {
     let as_bytes = (&reply as &dyn Any).downcast_ref::<Vec<u8>>();

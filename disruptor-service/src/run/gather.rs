@@ -1,4 +1,8 @@
 //! Before each run, the main process waits until every stage has a process.
+//!
+//! A *run* is one start of the service's ring and stages. Some stages may run in other processes, which share
+//! the ring's memory. Each of them connects to a Unix socket of the *main process*, which has the log. Such a
+//! connection is a *link*.
 
 use std::io::{self, Write as _};
 use std::os::unix::net::UnixStream;
@@ -27,10 +31,13 @@ const WARNING_DELAY: Duration = Duration::from_secs(3);
 /// them. Meanwhile, the status shows the missing stages.
 pub(super) fn gather<D: Declaration>(shared: &Arc<Shared<D>>, wiring: &mut Wiring<D>) -> Result<(), Failure> {
     let Some(directory) = shared.config.directory.as_deref() else { return Ok(()) };
+    // `elsewhere` lists the stages that other processes must run.
     if wiring.elsewhere.is_empty() {
         return Ok(());
     }
     let listener = Listener::bind(directory).map_err(|error| cannot_listen(directory, error))?;
+    // A side run is an earlier run that continues beside this one, because one of its effects was stuck. It
+    // still uses its ring, so this run's ring needs another name.
     let has_side_run = wiring.ports.has_side_run.get();
     let ring = ring_name(directory, has_side_run).map_err(|error| cannot_listen(directory, error))?;
     let mut links = Vec::new();
@@ -54,6 +61,7 @@ fn accept_processes<D: Declaration>(
     let mut warn_at = Some(Instant::now() + WARNING_DELAY);
     loop {
         let names: Vec<_> = missing.iter().map(|stage| D::STAGES[*stage].name).collect();
+        // Compare first, because `update` wakes everyone who waits for a change of the service.
         if lock(&shared.current).status.missing_stages != names {
             shared.update(|current| current.status.missing_stages.clone_from(&names));
         }
@@ -68,6 +76,7 @@ fn accept_processes<D: Declaration>(
             warn_at = None;
             warn::<D>(&names, directory);
         }
+        // Wait only briefly, in order to notice a stop. `None` means that no process has connected.
         let accepted =
             listener.accept(STOP_POLL_INTERVAL).map_err(|error| cannot_listen(directory, error))?;
         let Some(stream) = accepted else { continue };
@@ -87,6 +96,7 @@ fn cannot_listen(directory: &Path, error: io::Error) -> Failure {
 /// attached. A ring to which all stages have attached removes itself.
 pub(super) fn remove_ring(config: &Config) {
     let Some(directory) = config.directory.as_deref() else { return };
+    // A ring has one of two names, depending on whether an earlier run was still going on beside its run.
     for has_side_run in [false, true] {
         if let Ok(name) = ring_name(directory, has_side_run)
             && let Ok(ring) = disruptor_ipc::Ring::open(name)
@@ -120,6 +130,7 @@ fn admit<D: Declaration>(
     let (hello, _) = message::read::<Hello>(&stream)?;
     let build = message::build::<D>(shared.config.version);
     if hello.build != build {
+        // Tell the process why it is refused, and which build the main process has.
         return message::write(&stream, &Down::Refused { build }, &[]).map(|()| None);
     }
     let stages: Vec<_> = missing.extract_if(.., |stage| hello.stages.contains(stage)).collect();
@@ -127,5 +138,6 @@ fn admit<D: Declaration>(
         return Ok(None);
     }
     let names: Vec<_> = stages.iter().map(|stage| D::STAGES[*stage].name).collect();
+    // The joined names are for messages, which add the outer backticks.
     Ok(Some(Arc::new(Link::new(stream, stages, names.join("`, `")))))
 }

@@ -1,4 +1,7 @@
 //! A connection's place in the messages of its session.
+//!
+//! Stages send numbered messages to a session, which keeps them until its client acknowledges them. A session
+//! belongs to at most one connection at a time. Without one, it expires after a *grace period*.
 
 use std::sync::{Arc, Mutex};
 use std::task::Waker;
@@ -36,7 +39,9 @@ pub enum Fate {
     Closed(Ending),
 }
 
-/// Keeps a session from expiring while its client has returned, but waits for the service.
+/// Keeps a session from expiring while its client has reconnected, but still waits for the service. It counts
+/// as the session's connection, so dropping it starts the grace period, unless a newer connection has the
+/// session.
 pub(crate) struct Hold {
     sessions: Arc<Mutex<Sessions>>,
     session: Session,
@@ -44,7 +49,8 @@ pub(crate) struct Hold {
 }
 
 impl Hold {
-    /// Holds the client's session. Returns `None` unless that session is open, and this replica leads.
+    /// Keeps the client's session from expiring. Returns `None` unless that session is open, and this replica
+    /// leads.
     pub(crate) fn new(sessions: &Arc<Mutex<Sessions>>, client: u128) -> Option<Self> {
         let (session, connection) = lock(sessions).connect(client)?;
         Some(Self { sessions: Arc::clone(sessions), session, connection })
@@ -57,6 +63,7 @@ impl Drop for Hold {
     }
 }
 
+/// A connection's handle to its session, through which it reads and acknowledges the messages.
 pub(crate) struct Attachment {
     sessions: Arc<Mutex<Sessions>>,
     pub(crate) session: Session,
@@ -65,11 +72,14 @@ pub(crate) struct Attachment {
     received: u64,
     /// The number of the next message to pass on.
     next: u64,
-    /// The sequence of that message when it was last looked for, or `Sequence::MAX`.
+    /// The sequence of the log entry that has sent the message `next`, as of the last `read`. It is
+    /// `Sequence::MAX` if there was no such message yet.
     pub(crate) next_sequence: Sequence,
 }
 
 impl Attachment {
+    /// Gives the client's session to a new connection, or returns why that isn't possible. `resume` says how
+    /// many messages the client has received, and the connection continues after those.
     pub(crate) fn attach(sessions: &Arc<Mutex<Sessions>>, client: u128, resume: Resume) -> Attached {
         match lock(sessions).attach(client, resume) {
             Verdict::Attached { session, connection } => Attached::Open(Self {
@@ -92,6 +102,8 @@ impl Attachment {
     /// Also registers `waker`, which is woken when the session's next message may be sent.
     pub(crate) fn released(&self, waker: &Waker) -> Sequence {
         let mut sessions = lock(&self.sessions);
+        // If a newer connection has taken the session over, this is `None`, and that connection's waker
+        // stays.
         if let Some(record) = sessions.attached(self.session, self.connection) {
             match &mut record.waker {
                 Some(registered) => registered.clone_from(waker),
@@ -122,6 +134,7 @@ impl Attachment {
 
     /// Updates `next_sequence` without passing on any message.
     pub(crate) fn look_ahead(&mut self) {
+        // No message is from an entry below -1, so `read` only does its final update of `next_sequence`.
         let before_every_entry = -1;
         self.read(before_every_entry, |_, _| false);
     }
@@ -134,9 +147,11 @@ impl Attachment {
 
     /// Makes the leader close the session, because its client leaves.
     pub(crate) fn leave(&self) {
+        // This only marks the session as closing. The leader then writes the entry that closes it.
         lock(&self.sessions).condemn(self.session, CloseReason::Left);
     }
 
+    /// Returns whether the session is still open, is about to close, or has closed.
     pub(crate) fn fate(&self) -> Fate {
         let sessions = lock(&self.sessions);
         // Without a record, there is no ending to report.
@@ -148,7 +163,8 @@ impl Attachment {
         }
     }
 
-    /// Starts the grace period.
+    /// Starts the session's grace period at `now`, because this connection has ended. Does nothing if a newer
+    /// connection has taken the session over.
     pub(crate) fn detach(&self, now: u64) {
         lock(&self.sessions).detach(self.session, self.connection, now);
     }

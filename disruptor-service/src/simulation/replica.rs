@@ -1,4 +1,8 @@
 //! Starts simulated replicas, and compares them.
+//!
+//! All replicas apply one log in memory. The *reference* is the replica that applies each entry first, and
+//! never restarts. The others must get the same results. A `Machine` runs a replica's stages on the calling
+//! thread.
 
 use std::ops::Range;
 
@@ -31,9 +35,11 @@ type Probe<D> = dyn Fn(&mut View<'_, D>) -> String;
 pub(super) struct Checks<D: Declaration> {
     pub(super) service: Box<dyn Fn() -> Builder<D>>,
     pub(super) invariants: Vec<Named<Invariant<D>>>,
+    /// The user's queries. Each describes the state as a text, which must be equal on all replicas.
     pub(super) probes: Vec<Named<Probe<D>>>,
 }
 
+/// A fault that the simulation has found in the service, and its description for the user.
 pub(super) struct Found(pub(super) Fault, pub(super) String);
 
 impl From<Failure> for Found {
@@ -49,23 +55,28 @@ impl From<Failure> for Found {
 pub(super) enum Written {
     Call(Origin, Option<Caller>, Vec<u8>),
     Session(SessionEntry, Option<Caller>),
+    /// How many messages the clients of some sessions have acknowledged, encoded.
     Received(Vec<u8>),
-    /// The target and the count of a delivery.
+    /// The name of another service, and how many of this service's messages it has received.
     Delivered(String, u64),
     Other(Entry<'static>),
 }
 
 impl Written {
+    /// Returns the entry in the form in which a replica would decode it from a real log.
     pub(super) fn entry(&self) -> Entry<'_> {
         match self {
             Self::Call(origin, caller, input) => {
                 let caller = caller.as_ref().map(Caller::as_str);
+                // Each simulated call with the origin `Client` counts as having an id. In a real log, no call
+                // with another origin has one.
                 Entry::Call { input, has_id: *origin == Origin::Client, origin: *origin, caller }
             }
             Self::Session(entry, caller) => Entry::Session(*entry, caller.as_ref().map(Caller::as_str)),
             Self::Received(pairs) => Entry::Received(pairs),
             Self::Delivered(target, count) => {
-                // With `handled: 0`, the entry makes no claim about how far the stages had got.
+                // In a real log, `handled` says which entries the stages had handled at the time of the
+                // delivery. The value 0 says nothing about that.
                 Entry::Channel(ChannelEntry::Delivered { target, count: *count, handled: 0 })
             }
             Self::Other(entry) => *entry,
@@ -144,11 +155,14 @@ impl<D: Declaration> Checks<D> {
     ) -> Result<Replica<D>, Found> {
         let mut service = (self.service)();
         service.config.random_shift_nanos = shift;
-        // Test snapshots even if the program ignores them at its next start, because later starts need them.
+        // Load the snapshot even if the user's builder calls `ignore_snapshots`. That setting is meant for
+        // one start, and later starts need working snapshots.
         service.config.ignores_snapshots = false;
         // Skip the contract: all replicas have the same types, and describing the types would take longer
         // than the rest of a start.
         service.config.contract.parts.clear();
+        // No call was skipped, and no divergence was accepted. As in a real recovery, `survey` reads the
+        // manifest and the snapshot, and `judge` decides whether this build may start from them.
         let decisions = Decisions::default();
         let survey = survey(&Stored { disk, snapshot }, &service.recipe, &service.config, &decisions, None)?;
         let leads = true;
@@ -159,6 +173,8 @@ impl<D: Declaration> Checks<D> {
         Ok(Replica { machine, restored_at })
     }
 
+    /// Fails at the first of the user's invariants that is false or panics. `when` is the word before the
+    /// sequence in the message, such as "after".
     pub(super) fn check_invariants(&self, mut view: View<'_, D>, when: &str) -> Result<(), Found> {
         for (name, holds) in &self.invariants {
             let detail = match catch(|| holds(&mut view)) {
@@ -182,6 +198,7 @@ impl<D: Declaration> Checks<D> {
             observed.push((format!("the saved state of `{}`", saved.stage), show(state)));
             observed.push((format!("the timers of `{}`", saved.stage), timers.show()));
         }
+        // The queries look only at the states, so the view has no current call and no results.
         let mut view = View { machine, call: None, results: &Results::default() };
         for (name, probe) in &self.probes {
             let result = catch(|| probe(&mut view)).unwrap_or_else(|panic| panic);

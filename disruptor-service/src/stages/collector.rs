@@ -3,8 +3,17 @@
 //!
 //! It sees only committed entries, so whatever it passes on survives a failover. The end of a batch has a
 //! fixed order: the outputs are published, the gate learns of the progress, the callers get their replies,
-//! and only then may the private messages follow. So whoever has a reply finds its outputs, and a query sees
-//! its call.
+//! and only then may the messages to sessions follow. So whoever has a reply finds its outputs, and a query
+//! sees its call.
+//!
+//! The *gate* admits calls to the log, and registers their callers. A *run* is one start of the service's
+//! ring and stages, and is *live* once this replica leads and has replayed its log. `Ports` holds what the
+//! run's threads share. The *supervisor* is the thread that starts and ends the runs. If an effect is stuck
+//! during a recovery, that run continues as a *side run*, only to run the effects, and a new run answers the
+//! calls.
+//!
+//! Each entry has a hash of its reply and outputs. The leader logs these hashes in *records*, and standbys
+//! and replays compare their own hashes with them to detect a divergence.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -44,12 +53,16 @@ pub(crate) struct Setup<R> {
     /// A reply is stored until this many later entries have been processed.
     pub(crate) reply_window: Sequence,
     pub(crate) writer: OutputWriter,
+    /// The calls that the service skips, because a stage has failed on them.
     pub(crate) skipped: Vec<Sequence>,
+    /// An operator has accepted a divergence, so the records that were logged below this sequence may differ
+    /// from this replica's hashes.
     pub(crate) accepted_below: Sequence,
     /// The maximum size of an entry of the log.
     pub(crate) max_entry_bytes: usize,
     /// See [`Manifest::replays_from`](crate::stored::manifest::Manifest::replays_from).
     pub(crate) replays_from: Sequence,
+    /// The limit at which the outbox of a channel counts as full.
     pub(crate) max_backlog: usize,
 }
 
@@ -106,11 +119,13 @@ impl<R> Recipients<'_, R> {
             }
             Recipient::Service(target) => {
                 let is_full = self.ports.channels.send(target, time, output.payload, self.setup.max_backlog);
+                // The supervisor makes the gate refuse clients' calls while a channel is full.
                 if is_full {
                     self.ports.signals.supervisor.wake();
                 }
                 *self.has_sent = true;
             }
+            // This output says that a handler has scheduled or cancelled a call. It is only hashed.
             Recipient::Schedule => self.hashes.push_schedule(sequence, output.payload),
         }
     }
@@ -155,6 +170,8 @@ pub struct Collector<D: Declaration> {
     has_touched_sessions: bool,
     /// True if this batch has sent a message to a service.
     has_sent: bool,
+    /// The number of calls and ticks in this run. A tick is an entry that isn't a call, but can change a
+    /// state. The supervisor decides by this number when a snapshot is due.
     work: i64,
     buffer: EncodeBuffer,
 }
@@ -202,16 +219,23 @@ impl<D: Declaration> Collector<D> {
     #[inline(never)]
     fn begin_batch(&mut self) {
         self.is_in_batch = true;
+        // If some stages run in other processes, fetch the outputs that they have sent.
         self.ports.receive();
-        // Only a recovering run can become a side run, which is kept just to run its effects.
+        // Only a run that isn't live yet can become a side run. `side_run.begin_batch` returns whether this
+        // run is one, and keeps that from changing until the batch ends.
         self.is_aside = !self.ports.is_live.get() && self.ports.side_run.begin_batch();
         if self.is_aside {
-            // Another run writes the outputs, and answers the callers.
+            // Another run writes the outputs, and answers the callers. `retire` makes this run's writer drop
+            // all further outputs.
             self.setup.writer.retire();
         } else {
+            // The gate also gets the time at which the first scheduled call is due. So if a call schedules
+            // another, the gate knows the due time before the caller gets its reply.
             let first_scheduled_call_due = self.ports.due().call;
             self.setup.gate.take_callers(&mut self.callers, first_scheduled_call_due);
         }
+        // Fail the callers whose calls were lost in a disk failure. The log reuses those sequences, so these
+        // callers would otherwise get the replies to other calls.
         self.callers.fail_lost();
         self.first_wanted = self.callers.next();
         self.fill_inboxes();
@@ -265,7 +289,8 @@ impl<D: Declaration> Collector<D> {
     /// reconnects.
     #[inline(always)]
     fn store_for_client(&mut self, header: &Header, reply: Option<&D::Reply>, reply_bytes: usize) {
-        // An entry that names no client is from the same client as the previous entry.
+        // Of the calls that a client sends together, only the first names the client. The feeder has queued
+        // that name in `client_calls`. For the other calls, `None` means the client of the previous entry.
         let call =
             if header.has(Header::NAMES_CLIENT) { lock(&self.ports.client_calls).pop_front() } else { None };
         self.setup.clients.push(call, header.stamp(), reply.cloned(), reply_bytes);
@@ -288,7 +313,8 @@ impl<D: Declaration> Collector<D> {
     /// retries.
     #[inline(always)]
     fn store_reply(&mut self, header: &Header, reply: &D::Reply) -> Encoded {
-        // Only a reply that is stored must be checked to read back the same.
+        // With `must_store`, `encode_reply` also fails if the bytes wouldn't decode to the same reply. Only a
+        // stored reply is decoded again, so the others skip that check.
         let must_store = header.has(Header::HAS_ID);
         match encode_reply(&mut self.buffer, reply, must_store) {
             Ok(bytes) => {
@@ -308,12 +334,14 @@ impl<D: Declaration> Collector<D> {
         // The call has changed the states already, so this is only a warning.
         let reason = format!("the reply at sequence {sequence} can't be stored: {error}");
         self.ports.warn(Warning { stage: None, reason, count: 1 });
-        // The entry's hash covers the reply even if that wouldn't read back.
+        // Encode the reply again, without checking that it decodes, because the entry's hash must still cover
+        // it.
         let is_checked = false;
         encode_reply(&mut self.buffer, reply, is_checked).map_or(Encoded::NONE, Encoded::of)
     }
 
-    /// Collects an entry's outputs, and stores the entry's hash.
+    /// Passes an entry's outputs to their recipients, if it has any, and stores the entry's hash. `hash` is
+    /// that of the reply alone.
     #[inline(always)]
     fn finish_entry(&mut self, &Header { sequence, time, .. }: &Header, hash: u64) {
         let hash =
@@ -346,10 +374,12 @@ impl<D: Declaration> Collector<D> {
         hash
     }
 
-    /// Handles a marker, or an entry that has no input for the stages.
+    /// Handles a slot that holds no call: another kind of entry, or a marker, which is a slot that isn't in
+    /// the log. A slot may have several of the flags below.
     #[inline(never)]
     fn handle_other(&mut self, header: &Header) -> Result<(), Failure> {
         if header.has(Header::CHANGES_SESSIONS) {
+            // The feeder has queued the entry's change in the table of sessions.
             lock(&self.ports.sessions).apply(header.stamp());
             self.has_touched_sessions = true;
         }
@@ -358,8 +388,9 @@ impl<D: Declaration> Collector<D> {
             self.work += i64::from(header.has(Header::TICK));
         }
         if header.has(Header::DELIVERY) {
+            // The entry says that another service has received messages. Remove them from the outbox.
             self.ports.channels.apply_delivery();
-            // A full channel may now have room.
+            // A full channel may now have room, in which case the supervisor admits clients' calls again.
             self.ports.signals.supervisor.wake();
         }
         if header.has(Header::FROM_CONNECTION) {
@@ -379,8 +410,10 @@ impl<D: Declaration> Collector<D> {
     /// Fails if this replica has diverged in those entries, unless the operator has accepted that.
     fn verify_hashes(&mut self, sequence: Sequence) -> Result<(), Failure> {
         let compared = self.compare_with_leader(sequence);
-        // A mismatch is an entry whose outputs differ from those that this replica has stored earlier. The
-        // leader's hashes overrule the stored outputs, so only a mismatch after a skipped call still matters.
+        // The comparison has moved `hashes.first()` past the entries of this record. Among those entries,
+        // take the mismatches: the entries whose outputs differ from what an earlier run has stored in the
+        // output stream. The leader's hashes decide which results are right, so a mismatch is an error only
+        // if a skipped call may have caused it.
         let first_unverified = self.hashes.first();
         let mismatches = self.setup.writer.forget_mismatches_before(first_unverified);
         let is_accepted = sequence < self.setup.accepted_below;
@@ -391,7 +424,9 @@ impl<D: Declaration> Collector<D> {
     }
 
     /// Takes the leader's hashes that were logged at this sequence, and fails if this replica's differ.
+    /// Either way, this replica forgets its own hashes of the entries that the record covers.
     fn compare_with_leader(&mut self, sequence: Sequence) -> Result<(), Failure> {
+        // The record isn't in the slot. The feeder queues the records in the order of the log.
         let record = lock(&self.ports.hash_records).pop_front().unwrap_or_default();
         self.hashes.verify(sequence, Record { bytes: &record.bytes, scheduled: record.scheduled })
     }
@@ -407,8 +442,8 @@ impl<D: Declaration> Collector<D> {
         Err(Failure::new(FailureKind::Diverged, reason).at(*mismatch))
     }
 
-    /// Returns the first skipped call. Those before this run's first entry, or before an accepted divergence,
-    /// don't count.
+    /// Returns the first skipped call. Ignores the skipped calls before this run's first entry, and those
+    /// before an accepted divergence.
     fn first_relevant_skip(&self) -> Option<Sequence> {
         let from = self.setup.first.max(self.setup.accepted_below);
         self.setup.skipped.iter().copied().find(|skip| *skip >= from)
@@ -419,11 +454,14 @@ impl<D: Declaration> Collector<D> {
     fn contribute_to_snapshot(&mut self, header: &Header) -> Result<(), Failure> {
         self.flush_outputs()?;
         if header.has(Header::ENTRY) && self.ports.is_live.get() {
-            // A replica that starts from the snapshot can fully check only the records that begin after it.
+            // The snapshot was requested by an entry of the log, so the standbys take it too. Log all pending
+            // hashes, so that the next record begins after the snapshot. A replica that starts from the
+            // snapshot can't fully check a record that also covers earlier entries.
             self.ports.wants_hashes.set(true);
             self.record_hashes();
         }
         let outboxes = lock(&self.ports.channels.outboxes).clone();
+        // Drop the clients that have expired, so that the snapshot doesn't store them.
         self.setup.clients.forget(header.time);
         let clients = self.setup.clients.clone();
         let replies = self.setup.replies.clone();
@@ -440,6 +478,8 @@ impl<D: Declaration> Collector<D> {
         Ok(())
     }
 
+    /// Makes the results of the batch visible, in the order that the file's header gives. `last` is the
+    /// batch's last slot.
     #[inline(never)]
     fn end_batch(&mut self, last: &Header) -> Result<(), Failure> {
         let next = last.sequence + 1;
@@ -451,12 +491,14 @@ impl<D: Declaration> Collector<D> {
             self.record_hashes();
         }
         self.publish_progress(next, last.version);
-        // This comes last, so that a caller finds the status and the outputs of its call.
+        // The replies follow the outputs and the progress, so that a caller finds the status and the outputs
+        // of its call.
         self.answer();
         if std::mem::take(&mut self.has_touched_sessions) {
             self.release_messages(next);
         }
         if std::mem::take(&mut self.has_sent) {
+            // Wake all who wait for new messages in the outboxes, to deliver them to the other services.
             self.ports.channels.changed.notify(usize::MAX);
         }
         Ok(())
@@ -472,6 +514,8 @@ impl<D: Declaration> Collector<D> {
         }
         for Waiting { request, .. } in self.callers.connects.extract_if(.., |it| it.end <= next) {
             let Connect { client, since, promise } = request;
+            // Give the connection the client's stored replies, with which it answers the calls that the
+            // client sends again.
             let resumed = self.setup.clients.resume(client, since, next);
             let last_processed = next - 1;
             promise.complete(resumed.map(|resumed| Answer::new(last_processed, resumed)));
@@ -482,6 +526,8 @@ impl<D: Declaration> Collector<D> {
     #[inline]
     fn publish_progress(&mut self, next: Sequence, version: u32) {
         let ports = &self.ports;
+        // The first entry whose outputs differ from the stored ones, and that no record has covered. A new
+        // leader fails at the end of its replay if there is such an entry.
         ports.mismatch.set(self.setup.writer.first_mismatch(next).unwrap_or(Sequence::MAX));
         ports.work.set(self.work);
         ports.outputs.set(self.setup.writer.produced.count as i64);
@@ -495,13 +541,16 @@ impl<D: Declaration> Collector<D> {
             self.setup.gate.set_processed(next);
             self.note_end_of_batch(next);
         }
+        // The supervisor sets these two thresholds when it waits for an entry, or for the next snapshot to be
+        // due.
         let is_awaited = next >= ports.wake_at_sequence.get() || self.work >= ports.wake_at_work.get();
         if is_awaited {
             ports.signals.supervisor.wake();
         }
     }
 
-    /// Tells `side_run` that a batch has ended before `next`. A live run can't be set aside, so it needn't.
+    /// Tells `side_run` that the batch of the entries below `next` has ended. A run may become a side run
+    /// only between two batches. A live run never becomes one, so it skips this.
     #[inline]
     fn note_end_of_batch(&self, next: Sequence) {
         if !self.ports.is_live.get() {
@@ -509,13 +558,14 @@ impl<D: Declaration> Collector<D> {
         }
     }
 
-    /// Lets the connections send the private messages of the entries below `next`. Call this after the
+    /// Lets the connections send the sessions' messages from the entries below `next`. Call this after the
     /// replies of those entries were passed on, so that no message overtakes its reply.
     #[inline(never)]
     fn release_messages(&self, next: Sequence) {
         let mut sessions = lock(&self.ports.sessions);
         let woken = sessions.release(next);
-        // The deadline 0 means that a session must close at once, which the supervisor logs.
+        // The deadline 0 means that a session must close at once, for example because too many of its
+        // messages are unacknowledged. The supervisor writes the entry that closes it.
         let must_close = sessions.next_deadline() == Some(0);
         drop(sessions);
         for waker in woken {
@@ -526,7 +576,10 @@ impl<D: Declaration> Collector<D> {
         }
     }
 
+    /// Publishes the collected outputs to the output stream, without waiting for the disk.
     fn flush_outputs(&mut self) -> Result<(), Failure> {
+        // `flush` returns true if it has published any. The supervisor watches the last receipt, and fails
+        // the run if a disk failure loses those outputs.
         if self.setup.writer.flush()? {
             lock(&self.ports.last_output).clone_from(&self.setup.writer.receipt);
         }
@@ -592,13 +645,15 @@ fn stored_reply<D: Declaration>(setup: &Setup<D::Reply>, sequence: Sequence) -> 
 
 impl<D: Declaration> Drop for Collector<D> {
     fn drop(&mut self) {
-        // Record the hashes of the calls that were answered before a failure, so that a fixed build can be
-        // checked against them.
+        // If a leader's run has failed after some calls or ticks, log their hashes, so that a fixed build can
+        // be checked against them.
         if self.ports.is_live.get() && self.work > 0 && self.ports.error().is_some() {
             self.ports.wants_hashes.set(true);
             self.record_hashes();
         }
+        // If the run ends in the middle of a batch, pass on the replies that were collected so far.
         self.answer();
+        // The gate takes the remaining callers back, and fails them once the run has ended.
         self.setup.gate.abandon(&mut self.callers);
     }
 }

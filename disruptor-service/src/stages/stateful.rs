@@ -1,4 +1,15 @@
 //! Runs one worker of a stateful stage.
+//!
+//! A *run* is one start of the service's ring and stages, and `Ports` holds what its threads share. Between
+//! two batches, the worker *parks* its state: it lends the state to the queries.
+//!
+//! A worker has two kinds of timers. A *plain* timer calls `on_timer`. A *scheduled call* carries an input,
+//! and *arrives* as an entry of the log. The leader's *supervisor* thread asks the workers for their due
+//! calls, and logs the calls that they *offer*.
+//!
+//! A snapshot gets the state either from a clone, or from a *replay* of the log on a clone of the initial
+//! state. Both need clones that share no data with the live state, as they would through an `Arc<Mutex<_>>`.
+//! Such sharing shows as a change of the initial state.
 
 use std::any::type_name;
 use std::sync::{Arc, Mutex};
@@ -32,6 +43,8 @@ const WATCHED_BATCHES: u64 = 16;
 /// Runs one worker of a stage with state.
 pub struct Stateful<S> {
     pub(crate) name: &'static str,
+    /// Runs the user's code: it turns a panic into an error, and lets a crash be traced to this stage. `run`
+    /// is for handlers, and `save` for code that clones, saves or checks the state.
     pub(crate) guard: Guard,
     pub(crate) stopwatch: Stopwatch,
     /// When the worker last took its state.
@@ -51,6 +64,7 @@ pub struct Stateful<S> {
     pub(crate) ports: Arc<Ports>,
     /// The index in [`Ports::workers`].
     pub(crate) port: usize,
+    /// The entries and timers that this stage skips, because it has failed on them.
     pub(crate) skips: Vec<(Sequence, FailureKind)>,
     pub(crate) session_handlers: Vec<SessionHandler>,
 }
@@ -65,8 +79,11 @@ impl<S: State> Stateful<S> {
         end_of_batch: bool,
         call: impl FnOnce(&mut S, &mut Context) -> R,
     ) -> HandlerResult {
+        // At the first slot of a batch, the state is still parked.
         let mut state = self.state.take().unwrap_or_else(|| self.unpark());
         self.context.header = *header;
+        // A scheduled call may arrive before any timer is due here. `fire_timers` also removes that call's
+        // timer.
         if self.reaches_timer(header) || header.has(Header::SCHEDULED) {
             self.fire_timers(&mut state)?;
         }
@@ -82,14 +99,16 @@ impl<S: State> Stateful<S> {
         Ok(())
     }
 
-    /// Whether one of this worker's timers is due at the slot's time. Only entries of the log count.
+    /// Whether one of this worker's timers is due at the slot's time. A slot that isn't an entry of the log
+    /// fires no timer, because a replay wouldn't see that slot.
     #[inline(always)]
     fn reaches_timer(&self, header: &Header) -> bool {
         let due_times = self.context.timers.first();
         header.time >= due_times.first() && header.has(Header::ENTRY)
     }
 
-    /// Runs the stage's handler for a call, and passes on its changes. An error or a panic stops the run.
+    /// Runs the stage's handler for a call, and passes on the outputs and timers that it has produced. An
+    /// error or a panic stops the run.
     #[inline(always)]
     fn handle_call<R: Returns>(
         &mut self,
@@ -107,12 +126,13 @@ impl<S: State> Stateful<S> {
         Ok(())
     }
 
-    /// Lets a call go by that belongs to another worker of the shard. If this worker has scheduled that call,
-    /// the call's timer is removed.
+    /// Passes over a call that belongs to another worker of the shard. If this worker has scheduled that
+    /// call, the call's timer is removed.
     #[inline(always)]
     pub fn pass(&mut self, header: &Header, end_of_batch: bool) -> HandlerResult {
         if header.has(Header::SCHEDULED) {
             self.context.header = *header;
+            // Remove the timer, and show the other threads which timer is due next.
             self.arrive();
             self.pass_on_changes(FailureKind::Input)?;
         }
@@ -126,11 +146,16 @@ impl<S: State> Stateful<S> {
     /// entry that the state includes.
     #[inline(never)]
     pub(crate) fn park(&mut self, sequence: Sequence) {
+        // If all calls of the batch belonged to other workers, the state is still parked. Take it back, in
+        // order to park it with the new `sequence`.
         let state = self.state.take().unwrap_or_else(|| self.unpark());
         let port = &self.ports.workers[self.port];
         let batch_nanos = i64::try_from(self.unparked_at.elapsed().as_nanos()).unwrap_or(i64::MAX);
         port.busy_nanos.set(port.busy_nanos.get().saturating_add(batch_nanos));
+        // This also runs the queries that were queued during the batch.
         port.desk.park(state, sequence);
+        // `context.header` is the last slot that this worker has handled. A call may have changed the state,
+        // and with it any data that the initial state shares.
         if self.context.header.is_call() {
             self.watch_initial_state();
         }
@@ -161,6 +186,7 @@ impl<S: State> Stateful<S> {
     /// Begins a batch: takes the state back from the queries.
     #[inline(never)]
     fn unpark(&mut self) -> Box<S> {
+        // The desk holds the parked state as a `Box<dyn Any>`. `unpark` waits for any running query.
         let state = self.ports.workers[self.port].desk.unpark().and_then(|state| state.downcast().ok());
         self.unparked_at = Instant::now();
         state.expect("a worker gets no slot after its run has ended or it has failed")
@@ -174,7 +200,8 @@ impl<S: State> Stateful<S> {
         if !header.has(Header::SCHEDULED) {
             return None;
         }
-        // The log names a timer by its id mixed with the worker's seed, because workers may use the same ids.
+        // Workers may use the same ids, so the log names a timer by `id ^ seed`. Another XOR gives the id
+        // back. For another worker's call, it gives an id that this worker doesn't have.
         let due = timers.arrive(header.timer ^ *seed)?;
         Some(due.min(header.time))
     }
@@ -190,6 +217,8 @@ impl<S: State> Stateful<S> {
         while let Some(timer) = self.pop_due_timer(entry_time, own_call_due) {
             self.fire(state, timer)?;
         }
+        // No timer is firing any more. `depths` limits the chains of timers that set each other for the same
+        // instant, and such a chain ends with this entry.
         self.context.firing = None;
         self.context.depths.clear();
         self.pass_on_changes(FailureKind::Input)
@@ -199,6 +228,8 @@ impl<S: State> Stateful<S> {
     /// at least the due time of the worker's own scheduled call, if the entry is one.
     #[inline]
     fn advance_time(&mut self, entry_time: u64, own_call_due: Option<u64>) {
+        // `reachable_time` stops just before the due time of a scheduled call that hasn't arrived. `clock` is
+        // the latest time that was recorded for this worker.
         let mut time = self.reachable_time(entry_time).max(self.context.timers.clock);
         if let Some(due) = own_call_due {
             time = time.max(due);
@@ -229,11 +260,14 @@ impl<S: State> Stateful<S> {
         entry_time.min(first_call_due - 1)
     }
 
-    /// Calls `on_timer` for a plain timer, unless that is skipped, and passes on the changes.
+    /// Calls `on_timer` for a plain timer, unless that timer is in `skips`. Then passes on the outputs and
+    /// timers that the handler has produced.
     #[inline]
     fn fire(&mut self, state: &mut S, Timer { due, id }: Timer) -> HandlerResult {
         let sequence = self.context.header.sequence;
         let kind = FailureKind::Timer(id);
+        // The depth counts the timers that have led to this one, each by setting the next for the same
+        // instant. `Context` uses it to break an endless chain.
         let depth = self.context.depths.remove(&id).unwrap_or(0);
         self.context.firing = Some(Firing { id, due, depth });
         if !self.skips.contains(&(sequence, kind)) {
@@ -271,13 +305,15 @@ impl<S: State> Stateful<S> {
         self.ports.set_timers(self.port, timers.first(), timers.len());
     }
 
-    /// Offers the supervisor the scheduled calls that are due by this time.
+    /// Lists the scheduled calls that are due by `until` for the supervisor, which writes them to the log.
     fn offer_calls(&self, until: u64) {
         let Context { timers, seed, header, .. } = &self.context;
         let mut offer = Offer { until, next: header.sequence + 1, calls: Vec::new(), later: NEVER };
         let mut bytes = 0;
         for (Timer { due, id }, input) in timers.calls() {
             if due > until || offer.calls.len() == MAX_DUE_CALLS || bytes >= MAX_DUE_BYTES {
+                // Timers fire in order, so the supervisor must not log another worker's call that is due
+                // after this first unlisted one.
                 offer.later = due;
                 break;
             }
@@ -294,6 +330,8 @@ impl<S: State> Stateful<S> {
     fn report(&self, kind: FailureKind, fault: Fault) -> Result<(), BoxError> {
         match fault {
             Fault::Unstorable(reason) => Err(self.stop_at_unstorable(kind, reason)),
+            // The handler has called `method`, whose result depends on the worker, while replaying an entry
+            // from before the stage's last reshard.
             Fault::Resharded(method) => {
                 let reason = format!(
                     "other workers first handled this entry, and `{method}` would give other results now; \
@@ -310,13 +348,15 @@ impl<S: State> Stateful<S> {
     fn stop_at_unstorable(&self, kind: FailureKind, reason: String) -> BoxError {
         let header = &self.context.header;
         let is_clients_call = kind == FailureKind::Input && header.has(Header::FROM_CLIENT);
-        // A refusal lets the leader skip a client's call without an operator. A call from before the
-        // manifest's `strict_from` was answered under older rules, so it is never refused.
+        // A failure that is a refusal lets the leader skip the client's call without an operator. An entry
+        // that lacks `STRICT` was answered by an earlier release, which didn't check that outputs can be
+        // decoded. Such a call is never refused.
         let is_refusal = is_clients_call && header.has(Header::STRICT);
         stop(&self.ports, Failure { is_refusal, ..self.failure(kind, reason) })
     }
 
-    /// Reports a timer that has no handler. That stops the run, unless the service is older than this check.
+    /// Reports that a timer has fired in a stage without `on_timer`. That stops the run, unless the log was
+    /// begun by an earlier release, which allowed such timers.
     #[cold]
     fn report_unhandled_timer(&self, kind: FailureKind) -> Result<(), BoxError> {
         let header = &self.context.header;
@@ -331,8 +371,8 @@ impl<S: State> Stateful<S> {
         if has_always_had_check {
             return Err(stop(&self.ports, self.failure(kind, reason)));
         }
-        // An older service has been running with such timers, so it continues. Only its entries from
-        // the manifest's `strict_from` on get a warning.
+        // The service has been running with such timers, so it continues. Warn only for the entries that were
+        // written since the upgrade, which have the flag `STRICT`.
         let is_new_entry = header.has(Header::STRICT);
         if is_new_entry {
             self.ports.warn(Warning { stage: Some(name.to_owned()), reason, count: 1 });
@@ -350,11 +390,13 @@ impl<S: State> Stateful<S> {
         let header = &self.context.header;
         let port = &self.ports.workers[self.port];
         if header.is_call() {
-            // A call gets here only if it is from before the stage's first sequence.
+            // A call gets here only if it is from before the stage's first sequence. `Machine::route` reads
+            // this flag, to learn which workers get an input without running their handlers.
             port.has_ignored_call.set(true);
         }
         if header.has(Header::ASKS_FOR_CALLS) {
-            // In such a request, `timer` is the time by which the calls must be due.
+            // The supervisor asks for the scheduled calls that are due. In such a slot, the field `timer`
+            // holds the time by which they must be due.
             let until = header.timer;
             let first_call_due = self.context.timers.first().call;
             if first_call_due <= until {
@@ -394,8 +436,9 @@ impl<S: State> Stateful<S> {
         self.ports.contribute(Part::State(FrozenState { worker: self.port, frozen, pause }));
     }
 
-    /// Returns this worker's part of a snapshot whose states a replay computes. That part is only a check,
-    /// which the snapshots' thread runs, and which yields no bytes.
+    /// Returns this worker's part of a snapshot that gets its states from a replay of the log. The part holds
+    /// no state. It is a function that the snapshots' thread runs, and that fails if clones of the state
+    /// share data.
     fn check_for_replay(&self) -> Frozen {
         let saver = self.saver();
         Box::new(move || {
@@ -408,6 +451,7 @@ impl<S: State> Stateful<S> {
     /// Copies the state. Returns the function with which the snapshots' thread encodes that copy, and checks
     /// that it loads. The bytes are empty if the stage hasn't started yet.
     fn freeze(&self, state: &mut S) -> Frozen {
+        // `ids` counts the ids that this worker has generated.
         let ids = self.context.ids;
         let timers = self.context.timers.clone();
         let copy = self.guard.save(|| self.copy_or_take(state));
@@ -425,8 +469,9 @@ impl<S: State> Stateful<S> {
         })
     }
 
-    /// Returns a clone of the state. A replay that runs for a snapshot gives up the state itself, to save a
-    /// copy, and is left with the initial state.
+    /// Returns the state for a snapshot, normally as a clone. If this worker belongs to a replay that runs
+    /// only to compute that snapshot, the state is moved out instead, which saves a copy. The worker is then
+    /// left with the initial state.
     fn copy_or_take(&self, state: &mut S) -> S {
         if self.ports.gives_up_states.get() {
             std::mem::replace(state, lock(&self.initial).clone())

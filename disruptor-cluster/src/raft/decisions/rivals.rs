@@ -2,6 +2,10 @@
 //!
 //! Operators cause that: with two recoveries at once, or with a server that founds a cluster while the others
 //! are down. Only they can choose, so the servers raise an alert, and the smaller side takes no more events.
+//!
+//! A `History` is the id of a Raft log: its cluster, its *generation*, which counts the recoveries by
+//! operators, and a random number. A *group* is the replicas of one stream. A `Standing` is what a replica
+//! reports about itself when others ask, which is called a *survey*.
 
 use super::voters::MIN_VOTERS;
 use crate::raft::formats::message::Standing;
@@ -10,21 +14,22 @@ use crate::raft::formats::types::{History, Key};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Rival {
     pub(crate) alert: String,
-    /// Whether this side must take no events.
+    /// Whether the rival wins, so that this replica's side must take no events.
     pub(crate) prevails: bool,
 }
 
-/// Returns the rival with the most voters, if there is one: a replica of another cluster, or the leader of
-/// another history of the same generation.
+/// Returns the rival with the most voters among the `others`, if there is one. A rival is a replica of
+/// another cluster, or the leader of another history of the same generation. `own` is this replica, and `key`
+/// its group.
 pub(crate) fn find(key: &Key, own: &Standing, others: &[Standing]) -> Option<Rival> {
     let history = own.history?;
-    // A replica in doubt doesn't count, because its disk may be an outdated copy.
+    // `is_in_doubt` says that a replica's disk may be an outdated copy. Such a replica doesn't count.
     let rivals = others.iter().filter(|other| !other.is_in_doubt && is_rival(other, history));
     let largest = rivals.max_by_key(|rival| rival.voters)?;
     Some(Rival { alert: alert_about(largest, key, history), prevails: prevails_over(largest, own) })
 }
 
-/// Whether the side of `own` must accept no events because of this rival.
+/// Whether `rival` wins over `own`, so that the side of `own` must accept no events.
 fn prevails_over(rival: &Standing, own: &Standing) -> bool {
     if rival.voters == own.voters {
         // In a tie, this side stops only if it is too small to survive the loss of a server. Otherwise a
@@ -43,6 +48,7 @@ fn alert_about(rival: &Standing, key: &Key, own: History) -> String {
              and move their data directories away, or give one cluster another `server.cluster.name`"
         )
     } else if *key == Key::REGISTRY {
+        // This group holds the cluster's list of pipelines, and not a pipeline's events.
         format!("`{name}` was recovered separately; run `disruptor cluster recover` again")
     } else {
         format!(
@@ -57,7 +63,8 @@ fn alert_about(rival: &Standing, key: &Key, own: History) -> String {
 fn is_rival(other: &Standing, own: History) -> bool {
     let Some(theirs) = other.history else { return false };
     if theirs.cluster != own.cluster {
-        // Don't require a leader: that cluster has its own pipelines, so it may have none for this group.
+        // The other cluster is a rival even if `other` doesn't lead. That cluster has its own pipelines, so
+        // it may have no leader for this group.
         return other.has_applied;
     }
     // Each recovery begins the next generation, so two recoveries at once fork the history.
@@ -65,8 +72,9 @@ fn is_rival(other: &Standing, own: History) -> bool {
     other.is_leader && is_fork
 }
 
-/// Whether `other` leads the same history with a later vote, while `own` still counts itself as the leader. A
-/// leader without new entries sends nothing, so after a pause it may learn that only from a survey.
+/// Whether `other` has replaced `own` as the leader without `own` knowing: both claim to lead the same
+/// history, and `other` was elected later. A leader without new entries sends nothing. So if it was paused
+/// during the election, it may learn of its successor only by asking the other replicas.
 pub(crate) fn has_replaced(other: &Standing, own: &Standing) -> bool {
     own.is_leader && other.is_leader && other.history == own.history && other.vote > own.vote
 }

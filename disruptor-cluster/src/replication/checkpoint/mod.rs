@@ -1,6 +1,12 @@
 //! The file `replica.json` beside each replica. On NATS, it says how far the node has followed the log. On
 //! Raft, it names the stream, and ranks the replicas of a cluster that has moved from NATS.
 //!
+//! On NATS, the *log* is a stream in JetStream, and a *record* is one of its entries. A *term* lasts from one
+//! election to the next, and has one or more *epochs*, each of which begins with a record that names the
+//! leader. A *ballot* orders the terms. A term is *established* once enough replicas have accepted it. A
+//! replica's *rank* in elections is the ballot of the last established term that the replica has caught up
+//! with.
+//!
 //! | module | content |
 //! |---|---|
 //! | `term` | leaders, their terms, and the histories of replicas |
@@ -25,7 +31,8 @@ const FILE: &str = "replica.json";
 /// The directory of a replica on Raft, in the stream's directory.
 pub(crate) const RAFT_DIRECTORY: &str = "raft";
 
-/// Orders the replicas of a cluster on NATS. The highest of them has everything that was acknowledged.
+/// Orders the replicas of a cluster that moves from NATS to Raft, by comparing the fields in order. The
+/// highest replica has everything that was acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct NatsRank {
     ballot: (u64, u64),
@@ -41,7 +48,9 @@ impl NatsRank {
     pub(crate) const LOST: Self =
         Self { ballot: (0, 0), end: 0, was_leader: false, record: u64::MAX, epoch: 0 };
 
-    /// Whether the replica has caught up with a term, and can still vouch for that.
+    /// Whether this rank comes from a term that the replica has caught up with. The ballot is `(0, 0)`
+    /// instead if the rank is `LOST`, if the replica has never caught up, or if it has given up its rank
+    /// after losing events.
     pub(crate) fn is_from_term(self) -> bool {
         self.ballot != Self::LOST.ballot
     }
@@ -49,14 +58,17 @@ impl NatsRank {
     /// Whether this replica may have acknowledged events that the replica with the `highest` rank lacks.
     pub(crate) fn may_exceed(self, highest: Self) -> bool {
         if self.is_from_term() {
+            // Such ranks are comparable, so the highest replica has all that this one has acknowledged.
             return false;
         }
         let is_lost = self.record == Self::LOST.record;
         if is_lost {
-            // It may have been in a later term, so even fewer events may be the right ones.
+            // The replica's term is unknown, and may be later than that of `highest`. So any of its events
+            // may be missing there, even if it has fewer events.
             return self.end > 0;
         }
-        // It is still catching up, or has given up its rank with some of its events.
+        // The replica is still catching up, or has given up its rank after losing events. Only the numbers of
+        // events can be compared.
         self.end > highest.end
     }
 
@@ -125,7 +137,8 @@ impl NatsCheckpoint {
         self.leader.as_ref().map_or(0, |leader| leader.epoch)
     }
 
-    /// Returns the ballot of the last term.
+    /// Returns the ballot of the last term that this replica has accepted. Leaders of earlier versions send
+    /// no terms, and the ballot is then made from the last leader's epoch.
     pub(crate) fn ballot(&self) -> Ballot {
         self.term.as_ref().map_or(Ballot { generation: 0, epoch: self.epoch() }, |term| term.ballot)
     }
@@ -148,7 +161,8 @@ impl NatsCheckpoint {
     pub(crate) fn nats_rank(&self) -> Option<NatsRank> {
         let leader = self.leader.as_ref()?;
         if self.divergence.is_some() {
-            // Two replicas have acknowledged different events, so the later term proves nothing.
+            // Two replicas have acknowledged different events. Having the later term then doesn't prove that
+            // a replica has all acknowledged events, so this one is ranked as if its term were unknown.
             return Some(NatsRank { epoch: leader.epoch, ..NatsRank::LOST });
         }
         let rank = self.rank();
@@ -163,8 +177,8 @@ impl NatsCheckpoint {
         })
     }
 
-    /// Whether the last term is established, and this replica has all the events that the term's leader had
-    /// when elected.
+    /// Whether this replica's rank comes from its last term. That is so once the term is established, and
+    /// this replica has all the events that the term's leader had when elected.
     pub(crate) fn is_ranked(&self) -> bool {
         self.rank() == self.ballot()
     }
@@ -183,6 +197,7 @@ impl NatsCheckpoint {
     /// Whether the log names this node as its last leader.
     pub(crate) fn is_leader(&self) -> bool {
         match &self.term {
+            // `won` is the id of the last term for which this node was elected.
             Some(term) => term.id == self.won,
             // Leaders of earlier versions send no terms. `instance` identifies a replica's directory.
             None => self.leader.as_ref().is_some_and(|leader| leader.instance == self.instance),
@@ -222,6 +237,7 @@ impl NatsCheckpoint {
         let path = directory.join(FILE);
         let is_damaged = match files::read_sealed(&path) {
             Ok(text) => serde_json::from_slice::<Self>(&text).is_err(),
+            // `read_sealed` reports a wrong checksum as `InvalidData`. A missing file isn't damage.
             Err(error) => error.kind() == ErrorKind::InvalidData,
         };
         is_damaged.then_some(path)

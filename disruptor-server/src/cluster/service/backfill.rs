@@ -10,8 +10,8 @@
 //!   the one whose outputs begin earliest is best.
 //! - A stream's first sequence is fixed when it is created. If the best source begins elsewhere, the stream
 //!   is created again, which is allowed only while it is empty.
-//! - A voter that is silent may have the only copy, so the replica waits for it. Only a leader that can
-//!   compute all outputs itself continues.
+//! - A voter is *silent* if it doesn't respond, or can't tell yet which outputs it has. It may have the only
+//!   copy, so the replica waits for it. Only a leader that can compute all outputs itself continues.
 //! - A source that fails is forgotten, and the next step asks all voters again.
 //!
 //! A request is [`wire::BACKFILL`] and a [`Request`], and a response is that byte and a [`Response`], both
@@ -39,8 +39,8 @@ const MAX_PART_BYTES: usize = 256 << 10;
 #[derive(Serialize, Deserialize)]
 struct Request<'a> {
     service: &'a str,
-    /// The first output to send, and the offset in the encoded list of outputs. Only a single large output
-    /// needs more than one part.
+    /// The first output to send, and the byte offset in the encoded list of outputs. Only a single large
+    /// output needs more than one part. `None` asks only which outputs the server has.
     wanted: Option<(Sequence, usize)>,
 }
 
@@ -53,6 +53,7 @@ enum Response {
     Outputs(Offer),
 }
 
+/// Which outputs a server has, and the bytes that were requested from it, if any.
 #[derive(Serialize, Deserialize)]
 struct Offer {
     /// The sequence of the server's first output, and that after its last.
@@ -109,8 +110,10 @@ impl Backfill {
     /// Prepares to copy older outputs from another server. Returns `None` if no output precedes the newest
     /// snapshot, because the service then computes all its outputs by replaying the log anyway.
     pub(super) fn new(log: &Stream) -> Result<Option<Self>, BoxError> {
-        // `Sequence::MAX` selects the newest snapshot, which says how many outputs precede it.
+        // `first_output_for` returns the number of outputs before the newest snapshot that isn't past a given
+        // output. With `Sequence::MAX`, that is the newest snapshot of all.
         let outputs_before_snapshot = first_output_for(log, Sequence::MAX)?;
+        // This is 0 if the whole log can be replayed. Otherwise a replay must begin at a snapshot.
         let computable = first_output(log)?;
         Ok(if outputs_before_snapshot > 0 { Some(Self { computable, source: None }) } else { None })
     }
@@ -144,6 +147,7 @@ impl Backfill {
             return Ok(Filled::Waiting);
         };
         if batch.end() > next {
+            // A `Replica` appends events in their stored form. `wait` returns once they are on the disk.
             let mut replica = Replica::new(outputs)?;
             replica.append(&batch)?;
             replica.wait(batch.end())?;
@@ -162,12 +166,14 @@ impl Backfill {
     ) -> Result<Filled, BoxError> {
         let next = outputs.next_sequence();
         let own = OwnOutputs { next, is_empty: outputs.first_sequence()? == next };
-        // A server with an earlier release can't send its outputs. Wait for it only if a hole would remain.
+        // A server with an earlier release can't send its outputs until it is upgraded. Wait for that only if
+        // this replica lacks outputs that it can't compute.
         let waits_for_old_releases = self.has_hole(own);
         let survey = cluster.survey(service, waits_for_old_releases);
         let leader = cluster.status(service).and_then(|status| status.leader);
         let filled = match self.best_offer(survey.offers, own, leader.as_deref()) {
-            // A stream's first sequence is fixed, so the stream is created again where the source begins.
+            // The source's outputs begin at another sequence than this empty stream. A stream's first
+            // sequence is fixed, so the caller must create the stream again.
             Some((_, offer)) if own.is_empty && offer.first != next => Filled::BeginAt(offer.first),
             Some((node, _)) => {
                 self.source = Some(node);
@@ -185,7 +191,8 @@ impl Backfill {
         own.next < self.computable
     }
 
-    /// Returns the offer whose outputs begin earliest, among those that leave no hole.
+    /// Returns the offer whose outputs begin earliest, with its server's name. An offer counts only if it
+    /// covers all outputs between this replica's own and the first one that this replica can compute.
     fn best_offer(
         &self,
         offers: Vec<(String, Offer)>,
@@ -214,13 +221,14 @@ impl Backfill {
             // Give up the older outputs, and begin with the first one that this replica can compute.
             Filled::BeginAt(self.computable)
         } else {
+            // There is nothing more to copy, so the service starts with the outputs that it has.
             Filled::Done
         }
     }
 }
 
 impl Cluster {
-    /// Whether another server has all these outputs, and earlier ones too.
+    /// Whether another server has all outputs of the local stream `outputs`, and earlier ones too.
     pub(super) fn has_older_outputs(&self, service: &str, outputs: &Stream) -> Result<bool, BoxError> {
         let first = outputs.first_sequence()?;
         let next = outputs.committed();
@@ -245,6 +253,7 @@ impl Cluster {
     /// can't send them. It counts as silent if `waits_for_old_releases` is true, and is ignored otherwise.
     fn survey(&self, service: &str, waits_for_old_releases: bool) -> Survey {
         let Some(details) = self.details(service) else {
+            // This server has no running replica of the service's log, so it doesn't know whom to ask.
             return Survey { offers: Vec::new(), is_anyone_silent: true };
         };
         // A replica that has just joined doesn't know the voters yet.
@@ -274,6 +283,7 @@ impl Cluster {
                 break offer.next;
             }
         };
+        // The joined parts are the list that `encode_first_outputs` has made.
         let (first, events): (Sequence, Vec<&[u8]>) = postcard::from_bytes(&bytes).ok()?;
         if first != from {
             return None;
@@ -286,8 +296,8 @@ impl Cluster {
         Some(Fetched { batch, source_end })
     }
 
-    /// Sends a request to a server. Silence counts as [`Response::Later`]. Returns `None` if the server runs
-    /// an earlier release.
+    /// Sends a request to a server. A missing or undecodable response counts as [`Response::Later`]. Returns
+    /// `None` if the server runs an earlier release, whose response begins with another byte than `BACKFILL`.
     fn ask(&self, node: &str, request: &Request<'_>, timeout: Duration) -> Option<Response> {
         let result = self.backend().request(node, wire::message(wire::BACKFILL, request), timeout);
         let Ok(Some(bytes)) = result else { return Some(Response::Later) };
@@ -317,7 +327,8 @@ impl Cluster {
         let hosted = self.pipelines.get(&outputs_name(request.service))?;
         let outputs = hosted.pipeline.stream();
         if is_outdated(&self.pipelines.stream_directory(request.service), outputs.directory()).ok()? {
-            // A divergence was accepted, so another replica's outputs are the right ones.
+            // An operator has accepted a divergence, which made another replica's outputs the right ones.
+            // This server hasn't replaced its own outputs yet.
             return Some(Response::Nothing);
         }
         let first = outputs.first_sequence().ok()?;
@@ -334,8 +345,9 @@ impl Cluster {
     /// byte `offset`, and whether it is the last part.
     fn read_part(&self, outputs: &Stream, wanted: Range<Sequence>, offset: usize) -> Option<(Vec<u8>, bool)> {
         let part_bytes = MAX_PART_BYTES.min(self.backend().max_request_bytes() / 2);
-        // Each request encodes the list anew, and new outputs could change a list of several. So such a list
-        // must fit into one part. Only a list with a single large output is ever split.
+        // Each request encodes the list anew. A list of several outputs could grow between two requests, and
+        // its parts would then not fit together. So such a list is kept small enough for one part. Only a
+        // list with a single large output is ever split, and that list can't change.
         let max_output_bytes = part_bytes / 2;
         let list = encode_first_outputs(outputs, wanted, max_output_bytes)?;
         let rest = list.get(offset..)?;

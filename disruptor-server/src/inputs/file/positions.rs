@@ -1,4 +1,8 @@
 //! Stores the read position of each file of an input.
+//!
+//! The positions of one input are an `AllKnown`, stored as JSON. A file with positions ends with a checksum,
+//! its *seal*. Beside it lies an empty file, its *witness*, which shows that the positions were written, so
+//! that their loss is noticed.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -34,12 +38,14 @@ pub(crate) fn export_positions(
     Ok(all)
 }
 
-/// Stores positions that [`export_positions`] has returned. Local and replicated pipelines both read them.
+/// Stores positions that [`export_positions`] has returned. They always go into the file, because a
+/// replicated pipeline also reads that file as long as it has no note.
 pub(crate) fn import_positions(directory: &Path, input: &str, text: &[u8]) -> io::Result<()> {
     Positions::new(directory, input, None).write(text)
 }
 
-/// Copies the positions of a local pipeline into notes, before it becomes replicated. Its inputs have stopped.
+/// Copies the positions of a local pipeline into notes, before it becomes replicated. The pipeline's inputs
+/// must have stopped.
 pub(crate) fn share_positions(directory: &Path, definition: &Definition, stream: &Stream) -> io::Result<()> {
     for input in definition.inputs.keys() {
         let positions = Positions::new(directory, input, Some(stream));
@@ -93,8 +99,9 @@ impl Positions {
     /// Loads the positions from the file, or returns `None` if there is no such file.
     fn load_file(&self) -> Result<Option<AllKnown>, String> {
         let Some(text) = self.read_file().map_err(|error| error.to_string())? else { return Ok(None) };
-        // The last run may have ended before it had synced this file's name, so sync it now. Otherwise a
-        // power failure could lose the input files' numbers, after this run has used them in event ids.
+        // The previous process may have written this file, and ended before it synced the directory. So sync
+        // it here. The file assigns each input file a number, which goes into the ids of its events. A power
+        // failure must not lose these numbers once events with such ids are published.
         files::sync_parent(&self.file)
             .map_err(|error| format!("cannot sync {}: {error}", self.file.display()))?;
         serde_json::from_slice(&text).map(Some).map_err(|error| self.unreadable(&error))
@@ -124,7 +131,8 @@ impl Positions {
         self.read_note().map_err(io::Error::other)
     }
 
-    /// Returns the content of the file with the positions, or `None` if the file is missing but not lost.
+    /// Returns the content of the file with the positions, or `None` if there is no such file. Fails if the
+    /// file is damaged, or was lost.
     fn read_file(&self) -> io::Result<Option<Vec<u8>>> {
         let error = match files::read_sealed(&self.file) {
             Ok(text) => return Ok(Some(text)),
@@ -138,12 +146,14 @@ impl Positions {
         Err(io::Error::new(error.kind(), self.unreadable(&error)))
     }
 
-    /// Stores the state atomically, so a crash leaves either the old or the new state. An input that has
-    /// outlived its pipeline stores nothing, because the positions may be its successor's by now.
+    /// Stores the positions atomically, so a crash leaves either the old or the new ones. The input's thread
+    /// may outlive its stopped pipeline. It then stores nothing, because a new pipeline with the same name
+    /// may own the positions.
     pub(super) fn store(&self, known: &AllKnown, progress: &Progress) -> Result<(), Stop> {
         let text = serde_json::to_vec(known).expect("it has only texts as keys");
         match &self.note {
-            // The stream fences its notes itself.
+            // The stream refuses the note itself once it has been opened again. The file needs
+            // `unless_fenced`, which fails once the pipeline has stopped.
             Some(Note { stream, name }) => stream
                 .save_note(name, &text)
                 .map_err(|error| Stop::Error(format!("cannot store the positions: {error}"))),
@@ -160,6 +170,7 @@ impl Positions {
     pub(super) fn wait_for_replicas(&self, progress: &Progress) -> Result<(), Stop> {
         let Some(Note { stream, .. }) = &self.note else { return Ok(()) };
         while !stream.wait_for_notes(POLL_INTERVAL) {
+            // `sleep` returns true if the input was told to stop.
             if progress.sleep(POLL_INTERVAL) {
                 return Err(Stop::Asked);
             }
@@ -170,6 +181,7 @@ impl Positions {
         Ok(())
     }
 
+    /// Replaces the file with the positions, atomically and durably.
     fn write(&self, text: &[u8]) -> io::Result<()> {
         let directory = self.file.parent().expect("the file is in a directory");
         // Don't create the parent directories, because the pipeline may have been deleted.

@@ -1,4 +1,8 @@
 //! Reads one file from its stored position.
+//!
+//! A `Known` is what the input stores about a file, including its position. An `Entry` is a file that a scan
+//! of the directory has found. A `Reading` holds the decoder, and counts and checksums the decoded events.
+//! That checksum identifies the file even after it was edited.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -41,8 +45,9 @@ struct Unclosed {
     since: Instant,
 }
 
-/// How a restart continues: it resumes at `offset`, after so many `lines`, or it decodes the first `replay`
-/// bytes again.
+/// How a restart gets back to a position in the file. If the format allows it, a decoder resumes at the byte
+/// `offset`, after this many `lines`, and `replay` is 0. Otherwise those two are 0, and the first `replay`
+/// bytes are decoded again without being published.
 struct RestartPoint {
     offset: u64,
     lines: u64,
@@ -50,7 +55,8 @@ struct RestartPoint {
 }
 
 impl Tail {
-    /// Restores the decoder to the stored position.
+    /// Creates a tail that continues at the position stored in `known`. For some formats, this decodes the
+    /// file's `content` up to that position again.
     pub(super) fn new(
         mut reading: Reading,
         options: Options,
@@ -59,6 +65,8 @@ impl Tail {
         content: &Content,
     ) -> Result<Self, Stop> {
         restore_decoder(&mut reading, options, known, entry, content)?;
+        // `events` counts the events before the position. `published` may be greater, and the events in
+        // between are then decoded but not published again.
         reading.events = known.events;
         reading.published = known.published;
         let path = entry.path.clone();
@@ -88,7 +96,7 @@ impl Tail {
         self.unclosed.filter(|unclosed| unclosed.since.elapsed() >= time).map(|unclosed| unclosed.line)
     }
 
-    /// Records the file's new name.
+    /// Takes over the path of `entry`, in case the file was renamed, as when a log is rotated.
     pub(super) fn follow(&mut self, entry: &Entry) {
         if self.path != entry.path {
             self.path = entry.path.clone();
@@ -107,7 +115,9 @@ impl Tail {
         Ok(())
     }
 
-    /// Notes the line on which the decoder's incomplete row or value begins, and since when it has been so.
+    /// Notes the line on which the decoder's incomplete row or value begins, and when it was first seen. The
+    /// time is kept as long as it is the same line, so that `unclosed_for` can tell how long it has been
+    /// stuck.
     fn note_unclosed_line(&mut self) {
         self.unclosed = self.reading.decoder.unclosed_line().map(|line| match self.unclosed {
             Some(earlier) if earlier.line == line => earlier,
@@ -115,7 +125,7 @@ impl Tail {
         });
     }
 
-    /// Records what has been published so far.
+    /// Records in `known` how many events were published, their checksum, and the schema of a CSV file.
     fn record_published(&self, known: &mut Known) {
         let Reading { decoder, events: events_read, published, checksum, .. } = &self.reading;
         known.published = *published;
@@ -137,18 +147,21 @@ impl Tail {
         known.replay = point.replay;
         known.events = self.reading.events;
         known.checksum = Some(self.reading.checksum);
-        // `size` is the file's size on disk once all of it is read. Until then, it is the offset.
+        // Once all of the file is read, `size` is its size on disk, which for a compressed file differs from
+        // the bytes that were decoded. Until then, `size` is the offset.
         known.size = if known.is_read() { known.version.size } else { known.offset };
     }
 
     /// Returns how a restart gets back to the decoder's position, or `None` if it can't.
     fn restart_point(&self) -> Option<RestartPoint> {
         let decoder = &self.reading.decoder;
+        // A checkpoint is the end of the last decoded line. Only UTF-8 with one event per line has
+        // checkpoints.
         if let Some((undecoded_bytes, lines)) = decoder.checkpoint() {
             return Some(RestartPoint { offset: self.offset - undecoded_bytes as u64, lines, replay: 0 });
         }
-        // This format has no checkpoints, so a restart decodes all these bytes again. They must not end in
-        // the middle of an event.
+        // Without a checkpoint, a restart decodes all bytes so far again. They must not end in the middle of
+        // an event.
         let is_between_events = decoder.is_settled();
         is_between_events.then_some(RestartPoint { offset: 0, lines: 0, replay: self.offset })
     }
@@ -166,8 +179,9 @@ fn restore_decoder(
     if known.consumed() == 0 {
         return Ok(());
     }
-    // The position is the greater of two numbers: `offset`, at which a decoder can resume, and `replay`, the
-    // bytes that it must decode again. A CSV file is always decoded from its start.
+    // `known` stores the position either as `offset`, at which a new decoder can resume, or as `replay`, the
+    // number of bytes that it must decode again. The greater one counts. A CSV file is always decoded from
+    // its start.
     let is_stored_as_offset = known.offset >= known.replay;
     let can_skip = is_stored_as_offset && options.format != Format::Csv;
     // Skipping needs the stored checksum, because only decoding would compute it again.
@@ -186,6 +200,8 @@ fn replay(reading: &mut Reading, entry: &Entry, content: &Content, bytes: u64) -
         reading.decoder.push(chunk);
         reading.discard()?;
     }
+    // The stored position is between two events, so a last line without a line feed was complete, and was
+    // handled. `flush` makes the decoder return it too.
     reading.decoder.flush();
     reading.discard()
 }
@@ -194,6 +210,7 @@ fn replay(reading: &mut Reading, entry: &Entry, content: &Content, bytes: u64) -
 /// because rotation may have changed its extension.
 pub(super) fn options(input: &FileInput, known: &Known) -> Options {
     let mut options = reading::options(input.form, &input.csv, &known.origin);
+    // After a rotation, a CSV file may have no header. It then gets the columns of the previous file.
     if let Some(previous_file_schema) = &known.inherited {
         options.csv.set_predecessor(previous_file_schema.clone());
     }
@@ -237,6 +254,7 @@ impl PartialChecksum {
     }
 }
 
+/// Reads up to `CHUNK_BYTES`. Returns `None` at the end of the file.
 pub(super) fn read_chunk(reader: &mut impl Read) -> io::Result<Option<Bytes>> {
     let mut chunk = Vec::with_capacity(CHUNK_BYTES);
     reader.take(CHUNK_BYTES as u64).read_to_end(&mut chunk)?;

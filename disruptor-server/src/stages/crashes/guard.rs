@@ -1,4 +1,11 @@
-//! Runs the code of a stage: applies the verdict on its last crash, and leaves the evidence for the next.
+//! Runs the code of a stage so that a crash of the process can be traced to it, and applies the *verdict* on
+//! the stage's last crash: retry, wait, halt, or dead-letter the event.
+//!
+//! A `Place` is a stage and the event that it handles. For other work, such as saving a snapshot, the place
+//! has an `Activity` as a negative sequence. A *marker* names the place in a file while the stage is there,
+//! so it survives a kill. It costs a write, so markers are used only after a crash. An `Attribution` names
+//! the place only in memory, for the handler of fatal signals. A stage's *backlog* is the events that were
+//! already committed when it started.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -28,6 +35,7 @@ const PAUSE: Duration = Duration::from_secs(10);
 /// Runs the code of one stage so that a crash can be traced to it.
 #[derive(Debug)]
 pub(crate) struct CrashGuard {
+    /// The crash records and markers that the server's stages share. `None` if crashes aren't recorded.
     open: Option<Arc<Open>>,
     id: StageId,
     pipeline: String,
@@ -57,7 +65,8 @@ impl PipelineCrashes {
 }
 
 impl CrashGuard {
-    /// Handles an event, unless the event has crashed the process too many times.
+    /// Calls `run`, which handles the event at `sequence`. Fails instead if the verdict on an earlier crash
+    /// forbids that.
     #[inline]
     pub(crate) fn handle<T>(
         &self,
@@ -67,9 +76,11 @@ impl CrashGuard {
     ) -> Result<T, Failure> {
         let Some(open) = &self.open else { return run() };
         let place = Place { id: self.id, sequence };
+        // `crashes` counts the crashes in a row before this process. It is 0 after a clean stop, but the
+        // stage may still have a verdict from an earlier crash.
         let follows_crash = open.crashes > 0 || self.suspect.get().is_some();
-        // If the process dies in `run`, the marker traces a kill to this place, and the attribution traces a
-        // fatal signal.
+        // Both guards last until `run` returns. If the process is killed meanwhile, the marker tells the next
+        // process this place. On a fatal signal, the attribution makes the signal handler record it.
         let _marker = if follows_crash { self.admit(open, place, stopper)? } else { None };
         let _attribution = Attribution::new(&open.log, place);
         run()
@@ -108,9 +119,12 @@ impl CrashGuard {
             if let Some(refusal) = self.refusal(open, &record) {
                 return Err(refusal);
             }
-            // This is false if the stage is only starting, and has crashed in another activity.
+            // The places differ only if the stage is starting, and had crashed in another activity, such as
+            // saving a snapshot. The retry of that activity comes later.
             let is_retry_of_crash = record.place == place;
             if is_retry_of_crash {
+                // `mark_suspect` waits until this stage can run alone, so that another crash has only one
+                // possible cause. If the process survives, dropping the marker clears the stage's verdict.
                 self.suspect.set(None);
                 return Ok(Some(open.mark_suspect(place, stopper)));
             }
@@ -127,7 +141,8 @@ impl CrashGuard {
         let needs_marker = match open.crashes {
             0 => false,
             1 => is_in_backlog && earlier_tasks < MAX_MARKED_EVENTS,
-            // On a replica, the backlog may be longer than it seemed when the stage started.
+            // Mark the first `MIN_MARKED_EVENTS` in any case. On a replica, the backlog may not have been
+            // committed yet when the stage started, so `backlog_end` may be too low.
             _ => is_in_backlog || earlier_tasks < MIN_MARKED_EVENTS,
         };
         if needs_marker { Some(open.mark(place, stopper)) } else { None }
@@ -154,6 +169,7 @@ impl CrashGuard {
         let remedy = format!("fix the cause, and then run `disruptor pipeline start {}`", self.pipeline);
         match record.verdict {
             Verdict::Cleared | Verdict::Suspect => None,
+            // `opened` is when this server started.
             Verdict::Paused if open.opened.elapsed() >= PAUSE => None,
             Verdict::Paused => Some(Failure::Halt(format!("{killed}; the stage will try once more"))),
             // There was no fatal signal at this place, so only kills have halted the stage.
@@ -162,6 +178,7 @@ impl CrashGuard {
                 "the stage has crashed the server's process {stage_signals} times, the last time while \
                  {task}; {remedy}"
             ))),
+            // `Failure::Event` fails only this event, which becomes a dead letter. The stage continues.
             Verdict::DeadLetter => Some(Failure::Event(format!(
                 "the stage crashed the server's process {signals} times while handling this event"
             ))),

@@ -1,7 +1,12 @@
 //! A replica's life: it opens its files, follows, perhaps leads, and begins again.
 //!
-//! A *run* lasts from the opening of the files to their closing. A stream that has led has events that may
-//! never be committed, so each leadership ends the run.
+//! A *run* lasts from the opening of the files to their closing. A stream that has led may have events that
+//! are never committed, so the run ends when the replica stops leading.
+//!
+//! A `Group` is the task that runs this node's replica of one stream. Its `Site` says where the replica's
+//! files are. The *host* is the application that uses the stream, such as the server. To *resolve* is an
+//! operator's request to make this replica's events the authoritative ones. `world.unblock` runs a *job*,
+//! which may block, on another thread.
 //!
 //! | module | purpose |
 //! |---|---|
@@ -39,8 +44,9 @@ const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration:
 /// How long a host has a problem before it gets the stream again.
 const HOST_RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// How long a node keeps trying to resolve, and at most to be promoted.
+/// How long a node keeps trying to resolve.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(15);
+/// The upper bound for the time limit of any other command.
 const MAX_WISH_TIME: Duration = Duration::from_secs(3600);
 
 /// What follows a run.
@@ -111,6 +117,7 @@ impl Group {
         commands: mpsc::Receiver<Command>,
         status_publisher: StatusPublisher,
     ) -> Self {
+        // `Node::close` waits until this count is 0. Dropping `_count` decrements it again.
         node.turns.groups.send_modify(|groups| *groups += 1);
         let _count = Counted(node.turns.groups.clone());
         let host = Arc::new(Mutex::new(host));
@@ -136,6 +143,8 @@ impl Group {
         let mut backoff = RETRY_BACKOFF;
         while !self.wishes.is_time_to_stop() {
             let started = Instant::now();
+            // `open` lasts for a whole run: it opens the files, follows or leads, and closes them. A run that
+            // ends without an error says which repair the files need at the next opening.
             match Box::pin(self.open(&mut repair)).await {
                 Ok(Next::Open(next)) => {
                     tracing::debug!(group = self.key.name, repair = ?next, "opening the replica again");
@@ -144,7 +153,8 @@ impl Group {
                 Ok(Next::Stop) => break,
                 Err(error) => {
                     self.report_failure(&error);
-                    // Even a run whose host is broken from the start lasts for `HOST_RETRY_DELAY`.
+                    // Reset the backoff only after a run that has worked. Even a run whose host is broken
+                    // from the start lasts for `HOST_RETRY_DELAY`, so the threshold is above that.
                     let has_worked_for_a_while = started.elapsed() > 2 * HOST_RETRY_DELAY;
                     if has_worked_for_a_while {
                         backoff.reset();
@@ -155,6 +165,7 @@ impl Group {
         }
         let Self { node, site, host, .. } = self;
         remove_site(&node, &site);
+        // Dropping the host runs the application's code, which may block.
         node.endpoint.world.unblock(move || drop(host)).await;
     }
 
@@ -177,6 +188,7 @@ impl Group {
         Healer { site: Arc::clone(&self.site), endpoint: Arc::clone(&self.node.endpoint) }
     }
 
+    /// Locks the host without waiting. Returns `None` while a job on another thread is calling the host.
     fn try_host(&self) -> Option<MutexGuard<'_, Box<dyn Host>>> {
         match self.host.try_lock() {
             Ok(host) => Some(host),
@@ -185,6 +197,7 @@ impl Group {
         }
     }
 
+    /// Calls the host on another thread, because the call may block, and waits for it to return.
     async fn with_host(&self, call: impl FnOnce(&mut dyn Host) + Send + 'static) {
         let host = Arc::clone(&self.host);
         self.node.endpoint.world.unblock(move || call(&mut **lock(&host))).await;
@@ -193,8 +206,10 @@ impl Group {
     /// Publishes the status, and passes the queued log lines to the host. If the host is busy, the lines stay
     /// queued for the next call.
     fn publish_status(&mut self, is_available: bool, change: impl FnOnce(&mut Status)) {
+        // This returns lines for the log if the role or the leader has changed.
         let lines = self.status_publisher.publish_status(is_available, change);
         self.lines.extend(lines);
+        // Move the lines out for the moment, because the host's guard borrows all of `self`.
         let mut lines = std::mem::take(&mut self.lines);
         if let Some(mut host) = self.try_host() {
             for line in lines.drain(..) {
@@ -215,8 +230,8 @@ impl Group {
         self.status_publisher.details.send_modify(|details| {
             details.voters = voters;
             details.warning = warning;
-            // `ask_to_resolve` sets `is_resolving`, and then queues its command. Any queued command may be
-            // that one.
+            // Clear `is_resolving` only once the attempt is over. `Replication::ask_to_resolve` sets the flag
+            // before its command gets here, so keep the flag while any command is still queued.
             let may_be_resolving = self.wishes.resolve.is_some() || !self.commands.is_empty();
             if !may_be_resolving {
                 details.is_resolving = false;
@@ -233,8 +248,8 @@ impl Group {
         (has_few_voters && has_enough_servers).then(|| text.to_owned())
     }
 
-    /// Records a command in `wishes`, where the following turns find it. `None` means that the application
-    /// has dropped its handle, which stops the replica at once.
+    /// Records a command in `wishes`, where the leader's or the follower's loop finds it. `None` means that
+    /// the application has dropped its handle, which stops the replica at once.
     fn handle_command(&mut self, command: Option<Command>) {
         let until = |limit: Duration| Some(Instant::now() + limit.min(MAX_WISH_TIME));
         match command {
@@ -243,7 +258,8 @@ impl Group {
             Some(Command::Resolve(asked_at)) if asked_at.elapsed() >= RESOLVE_TIMEOUT => {}
             Some(Command::Resolve(asked_at)) => {
                 self.wishes.resolve = Some(asked_at + RESOLVE_TIMEOUT);
-                // The replica may now drop a damaged part that no other replica has.
+                // Damage may keep the replica from opening. For a limited time, allow it to drop a damaged
+                // part that no other replica has.
                 self.site.let_give_up();
             }
             Some(Command::Scrub) => self.wishes.scrub = true,
