@@ -2,8 +2,8 @@
 
 use std::sync::{Mutex, MutexGuard, PoisonError, TryLockError};
 
-/// Locks a mutex, ignoring poisoning. It is for locks under which none of the user's code runs, and no panic
-/// leaves the data half changed.
+/// Locks a mutex, ignoring poisoning. Use it only if none of the user's code runs under the lock, and if a
+/// panic can't leave the data half changed.
 pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -211,6 +211,8 @@ impl Options {
     /// events are committed. The journal gets the events later, so a [`Reader`](crate::Reader) sees them
     /// later, too.
     pub fn write_ahead(self, consumer: impl Into<String>) -> Self {
+        // Publishers wait for the external log, and not for the journal's syncs, so `fallocate_in_bulk` suits
+        // this stream.
         Self { has_write_ahead: true, ..self.standby().commit_after(consumer).fallocate_in_bulk() }
     }
 
@@ -243,7 +245,8 @@ impl Options {
         Self { idle: Some(policy), ..self }
     }
 
-    /// Checks the queue's size in advance, because an idle stream creates its queue only for the first event.
+    /// Checks the option `ring`, which is the number of slots in the queue. An idle stream creates its queue
+    /// only for the first event, so without this check a wrong size would go unnoticed until then.
     pub(crate) fn check_ring(&self) -> Result<(), Error> {
         let slots = self.ring;
         if slots.is_power_of_two() && slots <= MAX_RING_SLOTS {

@@ -18,10 +18,13 @@ impl Clients {
         let mut clients = lock(&self.0);
         let would_grow = clients.len() == clients.capacity() && !clients.contains_key(&address);
         if would_grow {
-            // Remove stale entries only now, and leave room for as many new entries as are kept. The
-            // amortized cost of a new address is then constant.
+            // Remove stale entries only when the map is full, because that visits every entry. Then leave
+            // room for as many new entries as are kept, so that the amortized cost of a new address is
+            // constant.
             let now = Instant::now();
             clients.retain(|_, client| {
+                // The map holds one reference, and any other belongs to a connection. An entry without a
+                // connection stays until its second ends, or reconnecting could reset the rate limit.
                 let has_connection = Arc::strong_count(client) > 1;
                 has_connection || client.has_called_at(now)
             });
@@ -37,7 +40,7 @@ impl Clients {
 pub(crate) struct Client {
     pub(crate) address: IpAddr,
     since: Instant,
-    /// The second to which `requests` belongs.
+    /// The second to which `requests` belongs, counted from `since`.
     second: AtomicU32,
     requests: AtomicU32,
     /// Set once the address is found among the cluster's members. Searching the member list on every request
@@ -73,6 +76,7 @@ impl Client {
         let second = self.second_of(now);
         // Relaxed: a request that is counted for the wrong second does no harm.
         let previous_second = self.second.fetch_max(second, Ordering::Relaxed);
+        // The first request of a new second restarts the count.
         if second > previous_second {
             self.requests.store(0, Ordering::Relaxed);
         }

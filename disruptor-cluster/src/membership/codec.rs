@@ -1,4 +1,8 @@
 //! The layout of SWIM packets inside [gossip](super::packet::Kind::Gossip).
+//!
+//! SWIM is the gossip protocol by which nodes find each other and detect failures. The library `foca`
+//! implements it. A *record* here is one encoded header or member. A node's *incarnation* is a counter that
+//! it raises to refute a report that it has failed.
 
 use bytes::{Buf, BufMut};
 use foca::{Header, Member, Message, State};
@@ -33,6 +37,8 @@ pub(super) fn take_member(packet: &mut &[u8]) -> Result<Member<Identity>, Refuse
     Ok(Member::new(node, incarnation, state))
 }
 
+/// Appends a header: the sender, its incarnation, the receiver, and a number for the kind of message. Some
+/// kinds add the number of their probe. Those that probe through another node also add a third node.
 fn put_header(packet: &mut Vec<u8>, header: &Header<Identity>) {
     put_identity(packet, &header.src);
     packet.extend(header.src_incarnation.to_be_bytes());
@@ -78,8 +84,8 @@ fn take_header(packet: &mut &[u8]) -> Result<Header<Identity>, Refused> {
     Ok(Header { src, src_incarnation, dst, message })
 }
 
-/// Writes a record if it fits, and otherwise writes nothing. The library keeps trying smaller records until
-/// the packet is full.
+/// Writes a record if it fits, and otherwise writes nothing and fails. A part of a record would corrupt the
+/// packet, because after an error the library keeps trying smaller records until the packet is full.
 fn put_whole(mut packet: impl BufMut, record: &[u8]) -> Result<(), Refused> {
     if packet.remaining_mut() < record.len() {
         return Err(Refused::Malformed);
@@ -92,6 +98,7 @@ fn put_whole(mut packet: impl BufMut, record: &[u8]) -> Result<(), Refused> {
 fn take<T>(mut packet: impl Buf, read: fn(&mut &[u8]) -> Result<T, Refused>) -> Result<T, Refused> {
     let mut rest = packet.chunk();
     let record = read(&mut rest)?;
+    // `read` has advanced only the slice `rest`. Advance the packet by the same number of bytes.
     let left = rest.len();
     packet.advance(packet.remaining() - left);
     Ok(record)

@@ -86,6 +86,8 @@ pub struct Context<'a, M: MessageType> {
 
 #[derive(Clone, Copy, Debug)]
 enum Input<'a> {
+    /// An in-memory message has no envelope. `Notes` has what the ring records beside its messages, such as
+    /// their roots. It is unrelated to a stream's notes.
     Memory(&'a Notes),
     Durable(Event<'a>),
 }
@@ -120,7 +122,11 @@ impl<'a, M: MessageType> Context<'a, M> {
         self.publish_when(message, Some(due))
     }
 
+    /// Publishes a message that is caused by the current one, at the time `due`, or at once if that is
+    /// `None`.
     fn publish_when(&mut self, message: M, due: Option<SystemTime>) -> Result<(), PublishError> {
+        // The new message inherits the *root*, which identifies the first message in its chain of causes. A
+        // durable event has the root as its correlation id. An event without that id is a root itself.
         let root = match &self.input {
             Input::Memory(notes) => Root::Sequence(notes.root(self.sequence)),
             Input::Durable(event) => {

@@ -1,4 +1,8 @@
 //! Reads the parts of an open stream. Nothing here wakes an idle stream, or delays retention.
+//!
+//! The *copy* is the backup that is made from these parts. The stream's table of named consumers also has
+//! notes, which are saved states without a position, and consumer groups. It has *holds* too: positions that
+//! only keep retention from removing events.
 
 use std::collections::{HashMap, HashSet};
 use std::ops::Range;
@@ -31,6 +35,7 @@ pub enum Part {
 #[derive(Debug)]
 pub struct State {
     core: Arc<StreamCore>,
+    /// The stream's oldest event when the export began. The copy's events start there.
     first: Sequence,
     timers: Vec<(Sequence, Vec<u8>)>,
     /// The consumers whose snapshot hasn't been read yet.
@@ -51,12 +56,16 @@ impl State {
         let first = stream.first_sequence()?;
         let core = Arc::clone(stream.core());
         let mut states = core.consumers.all();
-        // The confirmer's position and the retention note belong to this stream's replication, not to a copy.
+        // Leave out what belongs to this stream's replication. The *confirmer* is the consumer whose position
+        // commits the events (`Options::commit_after`). The retention note has the leader's decision on which
+        // events to keep.
         states.retain(|named| !core.is_confirmer(named) && named.name != RETENTION_NOTE);
         // Downstream positions are read first, so that no copied position is ahead of an upstream one. The
         // list is reversed, because it is read from its end.
         let mut positions = downstream_first(states.clone());
         positions.reverse();
+        // Export only the timers that were set by events below `first`. The copy finds all others in its
+        // events.
         Ok(Self { timers: core.timers.before(first), core, first, states, positions, groups: HashMap::new() })
     }
 
@@ -83,6 +92,8 @@ impl State {
         while let Some(named) = self.states.pop() {
             let Some(state) = self.load_state(&named)? else { continue };
             if named.is_group() {
+                // `max_position` later limits the group's position to this event. If the state can't be
+                // decoded, assume that the group needs every event.
                 let first_needed = group::stored_position(state.next, &state.bytes).unwrap_or(self.first);
                 self.groups.insert(named.name.clone(), first_needed);
             }
@@ -94,6 +105,8 @@ impl State {
     /// Loads a consumer's snapshot or a note, if there is one. Its `next` is capped at the committed
     /// sequence.
     fn load_state(&self, named: &Named) -> Result<Option<SavedState>, Error> {
+        // Despite its module, `load` reads any saved state. For a group, it also merges in the changes that
+        // were saved separately. `next` is the first event that the state doesn't include.
         let Some((next, bytes)) = group::saved::load(&self.core.consumers, named)? else { return Ok(None) };
         let committed = self.core.signal.committed();
         let is_note = || named.position().is_none();
@@ -105,7 +118,8 @@ impl State {
         Ok(Some(SavedState { consumer: named.name.clone(), next: next.min(committed), bytes }))
     }
 
-    /// Reads the next position. All states must have been read before.
+    /// Reads the next position. All states must have been read before, because a group's position is limited
+    /// by its state.
     fn next_progress(&mut self) -> Option<Progress> {
         while let Some(named) = self.positions.pop() {
             if let Some(progress) = self.progress_of(&named) {
@@ -115,9 +129,11 @@ impl State {
         None
     }
 
-    /// Reads a consumer's position and outcomes. Returns `None` if the copy gets no position for it.
+    /// Reads a consumer's position, and its *outcomes*: the records of what it did with events, such as
+    /// rejecting them. Returns `None` if the copy gets no position for the consumer.
     fn progress_of(&self, named: &Arc<Named>) -> Option<Progress> {
-        // A consumer that was removed meanwhile would block retention in the copy.
+        // Leave out a consumer that was removed since the export began. Its position would never move in the
+        // copy, and so would block retention there.
         if !self.core.consumers.has(named) {
             return None;
         }
@@ -125,6 +141,7 @@ impl State {
         let max_bytes = usize::MAX;
         let (outcomes, position) = named.export(self.first, max_position, max_bytes)?;
         let consumer = named.name.clone();
+        // The copy gets only committed events, so no position may be beyond them.
         let position = position.min(self.core.signal.committed());
         Some(Progress { consumer, from: self.first, position, outcomes })
     }
@@ -132,13 +149,14 @@ impl State {
     /// Returns the highest position that a consumer may have in the copy, or `None` for a group whose state
     /// the copy lacks.
     fn max_position(&self, named: &Named) -> Option<Sequence> {
-        // The positions of groups and holds only protect events from retention. They may have advanced since
-        // the states were read, so they are limited, to keep the events that the copied states need.
+        // The positions of groups and holds only protect events from retention, on behalf of a state that is
+        // saved separately. The states were read earlier, and the positions may have advanced since. So limit
+        // the positions, to keep the events that the copied states need.
         if named.is_group() {
             // This is the first event that the group's copied state needs.
             self.groups.get(&named.name).copied()
         } else if named.name.starts_with(HOLD_PREFIX) {
-            // This keeps every event.
+            // It isn't known here which events the hold's state needs, so keep every event.
             Some(self.first)
         } else {
             Some(Sequence::MAX)

@@ -1,4 +1,9 @@
 //! The named consumers of a stream, by their names.
+//!
+//! The table also has three kinds of entries that use a consumer's files, each marked by a prefix of its
+//! name. A *note* is a saved state without a position. A *group* is a consumer group, which may keep its
+//! latest changes in a note of its own. A *hold* is a position that only keeps retention from removing
+//! events. A *save* is one write of an entry's saved state.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -40,8 +45,9 @@ pub(crate) struct Consumers {
     pub(crate) findings: Arc<Findings>,
     /// Never held while waiting for the disk, because the thread of a server's Raft groups reads it.
     by_name: RwLock<ByName>,
-    /// How often the removed consumers had been saved, plus one for each removal. Groups don't count. It
-    /// changes only under the write lock of `by_name`.
+    /// How often the removed consumers had been saved, plus one for each removal. Groups don't count.
+    /// `note_version` and `mirrored_saves` add this, so that a removal never lowers them. It changes only
+    /// under the write lock of `by_name`.
     removed_saves: AtomicU64,
     /// Held while a consumer is added, joined or removed.
     changing: Mutex<()>,
@@ -63,7 +69,9 @@ impl Consumers {
         if !directory.is_dir() {
             files::create_directories(&directory).map_err(Error::io("create", &directory))?;
         }
+        // Consumers from an earlier opening of this stream may still exist. From here on, their writes fail.
         let fence = Arc::new(Fence::take_over(stream));
+        // Opening a consumer needs the other fields, so build `Self` with an empty table first.
         let empty = Self {
             directory,
             fence,
@@ -98,6 +106,7 @@ impl Consumers {
         let directory = &self.directory;
         for entry in fs::read_dir(directory).map_err(Error::io("list", directory))? {
             let entry = entry.map_err(Error::io("list", directory))?;
+            // Ignore entries whose names no consumer can have.
             if let Ok(name) = entry.file_name().into_string()
                 && check_name(&name).is_ok()
                 && !by_name.contains_key(&name)
@@ -112,7 +121,8 @@ impl Consumers {
         Named::open(self.directory.join(name), name, upstream, &self.fence, &self.findings, &self.memory)
     }
 
-    /// Returns the consumer with this name, creating it if needed, and marks it as reading.
+    /// Returns the consumer with this name, creating it if needed, and marks it as reading. Fails with
+    /// `Error::Taken` if it is marked already, because a name can have only one reader at a time.
     pub(crate) fn join(&self, name: &str) -> Result<Arc<Named>, Error> {
         let changing = self.lock_changes();
         let consumer = self.find_or_add(&changing, name)?;
@@ -136,11 +146,16 @@ impl Consumers {
         lock(&self.changing)
     }
 
+    /// Returns the consumer with this name, creating it if needed. `_changing` proves that the caller holds
+    /// the lock `changing`, so no other thread adds the name between the lookup and the insert.
     fn find_or_add(&self, _changing: &MutexGuard<'_, ()>, name: &str) -> Result<Arc<Named>, Error> {
         check_name(name)?;
         if let Some(consumer) = self.get(name) {
             return Ok(consumer);
         }
+        // Opening creates the consumer's files. `guard` refuses that if the stream is closed, and may have
+        // been opened again. Lock `by_name` only afterwards, because it must not be held while waiting for
+        // the disk.
         let consumer = Arc::new(self.fence.guard(|| self.open_named(name, Vec::new()))?);
         let mut by_name = self.by_name.write().unwrap_or_else(PoisonError::into_inner);
         by_name.insert(name.to_owned(), Arc::clone(&consumer));
@@ -151,8 +166,9 @@ impl Consumers {
         self.read().get(name).cloned()
     }
 
-    /// Returns a number that grows whenever this note is saved, and whenever a consumer is removed.
-    /// Removing a group doesn't count.
+    /// Returns a number that callers compare with an earlier result, to learn that this note may have
+    /// changed. It grows whenever the note is saved. It also grows whenever any entry other than a group is
+    /// removed, because that entry may be the note.
     pub(crate) fn note_version(&self, name: &str) -> u64 {
         let by_name = self.read();
         let saves = by_name.get(name).map_or(0, |note| note.saves());
@@ -160,7 +176,8 @@ impl Consumers {
         saves + self.removed_saves.load(Ordering::Relaxed)
     }
 
-    /// Returns the note with a group's changes. Other consumers have none.
+    /// Returns the note with the changes that a group has made since it last saved its whole state. Returns
+    /// `None` if there is no such note, or if `named` isn't a group.
     pub(crate) fn changes_of(&self, named: &Named) -> Option<Arc<Named>> {
         if named.is_group() { self.get(&named.changes_name()) } else { None }
     }
@@ -185,6 +202,8 @@ impl Consumers {
         }
     }
 
+    /// Describes the ordinary consumers, leaving out notes, groups and holds. `committed` is the stream's
+    /// committed sequence, from which the lag is computed.
     pub(crate) fn list(&self, committed: Sequence) -> Vec<ConsumerInfo> {
         let by_name = self.read();
         let info = |consumer: &Arc<Named>| {
@@ -200,11 +219,12 @@ impl Consumers {
         by_name.values().filter(|it| !is_hidden(it)).map(info).collect()
     }
 
-    /// Returns the first event that any consumer may need, now or after a restart, or `None` if no consumer
-    /// has a position.
+    /// Returns the first event that retention must keep, because a consumer may need it now or after a
+    /// restart. Returns `None` if no consumer has a position.
     ///
-    /// The leader has removed the events below `released`. A consumer that can skip events doesn't count as
-    /// needing those.
+    /// On a standby, `released` is the sequence below which the leader has removed the events. Groups and
+    /// consumers without a saved state can skip those events, so they don't count as needing them. Holds
+    /// still count.
     pub(crate) fn needed(&self, released: Sequence) -> Option<Sequence> {
         let by_name = self.read();
         by_name.values().filter_map(|consumer| consumer.needed(released)).min()
@@ -232,7 +252,9 @@ impl Consumers {
         self.read().values().cloned().collect()
     }
 
-    /// Returns a number that grows with each save and each removal, except those of groups.
+    /// Returns a number that grows whenever an entry is saved or removed. Groups and their notes don't count.
+    /// Users of `Mirror::saves` compare it with an earlier result, to learn that the saved states have
+    /// changed.
     pub(crate) fn mirrored_saves(&self) -> u64 {
         let by_name = self.read();
         let saves: u64 = by_name.values().filter(|it| !it.is_part_of_group()).map(|it| it.saves()).sum();
@@ -240,6 +262,7 @@ impl Consumers {
         saves + self.removed_saves.load(Ordering::Relaxed)
     }
 
+    /// Removes a consumer and its files, if it exists. Fails with `Error::Taken` while it has a reader.
     pub(crate) fn remove(&self, name: &str) -> Result<(), Error> {
         let _changing = self.lock_changes();
         let Some(consumer) = self.get(name) else { return Ok(()) };
@@ -258,7 +281,8 @@ impl Consumers {
     /// Removes a consumer's directory, and forgets the consumer if the directory is then gone.
     fn remove_files(&self, name: &str) -> Result<(), Error> {
         let Some(removed) = self.get(name) else { return Ok(()) };
-        // Readers of the files wait for this lock, so that they don't mistake the removal for damage.
+        // Readers of the files wait for this lock, so that they don't mistake the removal for damage. The
+        // lock contains the `slots`: the two files in which a group or its note is saved.
         let mut slots = lock(&removed.saving);
         let outcome = self.fence.guard(|| remove_directory(&removed.directory));
         // `remove_directory` renames the directory first, so it may be gone despite an error. Keeping the

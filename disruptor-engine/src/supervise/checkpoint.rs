@@ -14,6 +14,11 @@
 //! restart that finds a snapshot ahead of the position therefore moves the position up to it.
 //!
 //! A state that can't be restored halts the task, because going on without it would give wrong results.
+//!
+//! In `Supervisor`, `handled` is the position in memory, and `stored` is the position on the disk. Each has
+//! *counts*: how many of the earlier events were passed, filtered, expired and so on. `consumer.next` is the
+//! next event to read, which is below the position during a replay. The function `wait` doesn't block: it
+//! turns an error into a `Failure` that is retried without limit.
 
 use std::io;
 use std::time::Instant;
@@ -50,11 +55,13 @@ impl<T: Task> Supervisor<T> {
     /// Starts the task. A task with state loads its snapshot, and the consumer rewinds to the snapshot's
     /// sequence.
     pub(super) fn start(&mut self) -> Result<(), Failure> {
+        // Forget the events that an earlier handler had in progress. They are read again.
         self.window = Default::default();
         let reports_state = self.task.start(self.handled.position)?;
         // This is `None` for a stateless task, which has nothing to replay.
         let replay_from = self.restore(reports_state)?;
         self.consumer.next = replay_from.unwrap_or(self.handled.position);
+        // Count the events until the next snapshot from here.
         self.snapshots.restart_at(self.consumer.next);
         // A task that has loaded a snapshot has state, even if it has reported none.
         self.has_state = Some(replay_from.is_some());
@@ -66,7 +73,8 @@ impl<T: Task> Supervisor<T> {
     /// `None` if the task is stateless. `has_state` is the result of `Task::start`.
     fn restore(&mut self, has_state: bool) -> Result<Option<Sequence>, Failure> {
         match self.named.load_snapshot() {
-            // Even without `has_state`, the task gets its snapshot, because its state may just be empty.
+            // Load the snapshot even if `has_state` is false. A task may report no state only because it has
+            // just started, and its state is still empty.
             Ok(Some((replay_from, state))) => self.restore_from_snapshot(replay_from, &state, has_state),
             Ok(None) => self.restore_without_snapshot(has_state),
             Err(Error::Damaged { reason, .. }) => Err(self.snapshot_error(reason, has_state)),
@@ -82,6 +90,7 @@ impl<T: Task> Supervisor<T> {
         has_state: bool,
     ) -> Result<Option<Sequence>, Failure> {
         let Mark { position, counts } = self.handled;
+        // The status shows the events to replay as lag. A negative number counts as 0.
         self.progress.set_replaying(position - replay_from);
         if self.load_state(state, has_state)? == Load::Ignored {
             self.progress.set_replaying(0);
@@ -89,7 +98,8 @@ impl<T: Task> Supervisor<T> {
         }
         if replay_from > position {
             // Move the position up to the snapshot. A task's first snapshot, for example, is saved before the
-            // position, and the previous run may have stopped in between.
+            // position, and the previous run may have stopped in between. The counts must add up to the
+            // position, so `fit` adds the events in between as `uncounted`.
             self.advance(Mark { position: replay_from, counts: counts.fit(replay_from) });
         }
         Ok(Some(replay_from))
@@ -108,7 +118,8 @@ impl<T: Task> Supervisor<T> {
         if first_retained > first_received {
             return Err(self.gap_error(first_received, first_retained));
         }
-        // Retention keeps the events after a snapshot, so saving the empty state protects the whole replay.
+        // The task has just started, so this saves its empty state. Retention keeps the events after a
+        // snapshot, so it then can't remove events that the replay still needs.
         self.save_snapshot(first_received)?;
         Ok(Some(first_received))
     }
@@ -124,11 +135,13 @@ impl<T: Task> Supervisor<T> {
         result.map_err(|reason| self.snapshot_error(&reason, has_state))
     }
 
-    /// Returns the first event that the task ever received. The events before it count as expired.
+    /// Returns the first event that the task ever received. Retention had removed all events before that one,
+    /// and they were counted as `expired`. Sequences start at 0, so that count is also the event's sequence.
     fn origin(&self) -> Sequence {
         self.handled.counts.expired.cast_signed()
     }
 
+    /// Returns the oldest event that the stream still has.
     fn first_event(&self) -> Result<Sequence, Failure> {
         self.consumer.core.first_sequence().map_err(wait)
     }
@@ -175,7 +188,8 @@ impl<T: Task> Supervisor<T> {
         format!("rename `{}` to start over with an empty state at the oldest event", self.named.name)
     }
 
-    /// Returns when the position must be stored, if it has moved.
+    /// Returns the time by which the position must be stored, or `None` if it hasn't moved since it was last
+    /// stored.
     pub(super) fn store_deadline(&self) -> Option<Instant> {
         let interval = self.consumer.core.options.position_interval;
         if self.handled.position == self.stored.position {
@@ -208,6 +222,8 @@ impl<T: Task> Supervisor<T> {
     fn notice_state(&mut self) -> Result<(), Failure> {
         let seemed_stateless = self.has_state == Some(false);
         if seemed_stateless && self.task.save().is_some() {
+            // As in every checkpoint, the effects must be durable first. A restart resumes after this
+            // snapshot, and doesn't repeat them.
             let next = self.consumer.next;
             self.task.sync()?;
             self.save_snapshot(next)?;
@@ -225,8 +241,9 @@ impl<T: Task> Supervisor<T> {
         let next = self.consumer.next;
         let is_snapshot_outdated = next != self.snapshots.next;
         if self.has_state == Some(true) && is_snapshot_outdated {
-            // A task that works on several events at a time is exempt from this rule, because its position
-            // stays behind `next` while it has events in `window`.
+            // A snapshot must not be ahead of the stored position. The exception is a task that works on
+            // several events at a time: its position stays behind `next` while it has unfinished events in
+            // `window`.
             let is_position_stored = next <= self.stored.position;
             assert!(
                 is_position_stored || !self.window.is_empty(),
@@ -238,9 +255,12 @@ impl<T: Task> Supervisor<T> {
         Ok(())
     }
 
+    /// Saves the task's state as the snapshot of the events below `next`. Does nothing if the task returns no
+    /// state.
     fn save_snapshot(&self, next: Sequence) -> Result<(), Failure> {
         let Some(state) = self.task.save() else { return Ok(()) };
         self.named.save_snapshot(next, &state).map_err(wait)?;
+        // A restart replays only the events after this snapshot, so retention may be able to remove more.
         self.consumer.core.update_retention();
         Ok(())
     }
@@ -248,6 +268,7 @@ impl<T: Task> Supervisor<T> {
     /// Stores the position, once the task's effects up to that position are durable.
     pub(super) fn store(&mut self) -> Result<(), Failure> {
         let has_moved = self.handled.position != self.stored.position;
+        // A task can ask for a store although its position hasn't moved, but only a started task is asked.
         // `has_state` is `None` until the task is started.
         let is_started = self.has_state.is_some();
         if has_moved || (is_started && self.task.must_store()) {

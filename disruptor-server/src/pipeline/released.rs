@@ -1,5 +1,9 @@
-//! The released functions that take or return frozen views. Each function wraps an equivalent that uses the
-//! types of `disruptor-api`.
+//! Public functions that earlier releases had, and that take or return frozen views. Each function wraps an
+//! equivalent that uses the types of `disruptor-api`.
+//!
+//! A *view* is a copy of such a type that never gains a field, so that programs written against a release
+//! still compile. The helper `list` converts each element of a `Vec`: here, each problem to the released
+//! type.
 
 use std::path::Path;
 

@@ -18,8 +18,11 @@ pub(crate) enum Instance {
 }
 
 impl Instance {
-    /// Reads the instance id of a local pipeline, or assigns a new id. The pipeline also works without an id,
-    /// for example if the disk is full.
+    /// Reads the instance id of a local pipeline. If the pipeline has no id file yet, this assigns a new id
+    /// and writes that file.
+    ///
+    /// Returns `None` if the file is damaged, or can't be read or written, for example on a full disk. The
+    /// pipeline also works without an id.
     pub(super) fn of_local(directory: &Path) -> Option<Self> {
         let path = directory.join(FILE);
         match fs::read_to_string(&path) {
@@ -32,6 +35,7 @@ impl Instance {
         }
     }
 
+    /// Parses what `Display` writes: `l` for local or `r` for replicated, and then the number in hexadecimal.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let (kind, number) = text.split_at_checked(1)?;
         let number = u64::from_str_radix(number, 16).ok()?;
@@ -57,7 +61,8 @@ pub(crate) struct Original {
 }
 
 impl Original {
-    /// Whether the pipeline was deleted and created again, given the instance that has its name now.
+    /// Whether the pipeline was certainly deleted and created again since the caller read it. `current` is
+    /// the instance that has its name now. Returns false if either id is unknown.
     pub(crate) fn is_replaced_by(&self, current: Option<Instance>) -> bool {
         self.instance.zip(current).is_some_and(|(read, current)| read.contradicts(current))
     }

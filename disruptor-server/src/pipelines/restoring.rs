@@ -8,9 +8,10 @@
 //! 4. The cluster converts the pipeline, and the file is removed. While the file exists, the cluster keeps
 //!    trying, also after a restart.
 //!
-//! The restored pipeline lacks the events after the backup, and gives their sequences to other events. So it
-//! is another instance, and [`RESTORED_NOTE`] says up to which sequence it agrees with each earlier one. A
-//! reader that resumes beyond that sequence can then be told.
+//! An *instance* is the id that distinguishes a pipeline from earlier and later ones with the same name. The
+//! restored pipeline lacks the events after the backup, and gives their sequences to other events. So it is
+//! another instance, and [`RESTORED_NOTE`] says up to which sequence it agrees with each earlier one. A
+//! reader that resumes beyond that sequence can then be told that its events are gone.
 
 use std::fs;
 use std::io;
@@ -31,7 +32,8 @@ pub(crate) const UNFINISHED_RESTORES: &str = ".restoring";
 /// The name of the note that records from which pipelines a pipeline was restored.
 pub(crate) const RESTORED_NOTE: &str = "restored";
 
-/// A file in a restored pipeline's directory. It has the replicated definition until the pipeline has that.
+/// A file in a restored pipeline's directory. It holds the definition with replication, and exists until the
+/// pipeline is converted from local to replicated.
 const WANTED_DEFINITION: &str = "replicate.json";
 
 /// How long the stages have to finish their current event before a restored pipeline becomes replicated.
@@ -83,7 +85,8 @@ impl Hosted {
     }
 }
 
-/// Returns the definitions of the restored pipelines that were to be replicated, and may still be local.
+/// Searches the data directory for restored pipelines that were to be replicated, and may still be local.
+/// Returns their definitions, and whether the search was free of read errors.
 pub(crate) fn unfinished_restores(data: &Path) -> UnfinishedRestores {
     let mut found = UnfinishedRestores::default();
     let Ok(entries) = fs::read_dir(data) else { return found };
@@ -123,7 +126,7 @@ fn read_wanted_definition(entry: &fs::DirEntry) -> io::Result<Option<Definition>
 /// pipeline even after a restart.
 fn write_wanted_definition(restored: &Path, definition: &Definition) -> Result<(), Refusal> {
     let path = restored.join(WANTED_DEFINITION);
-    // The definition contains secrets.
+    // The definition contains secrets, so only the owner may read the file. `seal` appends a checksum.
     let write = || files::replace_with_mode(&path, &files::seal(to_stored(definition)?.as_bytes()), 0o600);
     write()
         .map_err(|error| Refusal::Failed(Problem::new(format!("cannot write {}: {error}", path.display()))))
@@ -137,13 +140,15 @@ fn exists(name: &str) -> Refusal {
 /// Renames a completely restored directory to `name` in the data directory, which makes it a pipeline. Fails
 /// if that name is taken.
 pub(crate) fn move_into_place(restored: &Path, data: &Path, name: &str) -> Result<(), Refusal> {
-    // The rename is atomic only within one file system. Also, after a crash the next start removes unpacked
-    // backups only from `UNFINISHED_RESTORES`.
+    // The backup must have been unpacked in `UNFINISHED_RESTORES`, for two reasons. A rename is atomic only
+    // within one file system. And after a crash, the next start removes unpacked backups only from there.
     assert!(
         restored.starts_with(data.join(UNFINISHED_RESTORES)),
         "a backup is unpacked in the data directory"
     );
     let directory = data.join(name);
+    // Check first, because a rename would replace an empty directory. Unlike `exists`, `symlink_metadata`
+    // also finds a dangling link.
     if directory.symlink_metadata().is_ok() {
         return Err(exists(name));
     }
@@ -164,6 +169,8 @@ impl Pipelines {
             let help = "stop the server, and restore with `disruptor restore --data DIRECTORY`";
             return Err(Refusal::Conflict(Problem::new(text).help(help)));
         }
+        // The name is taken by an open pipeline, by one that has failed to open, or by a replica on this
+        // server.
         if self.get(name).is_some()
             || self.failure(name).is_some()
             || cluster.as_ref().is_some_and(|cluster| cluster.has(name))
@@ -175,11 +182,17 @@ impl Pipelines {
             let help = "restore into a cluster, or restore a local pipeline with `disruptor restore --local`";
             return Err(Refusal::Wrong(vec![Problem::new(text).help(help)]));
         }
+        // If the definition publishes to other pipelines, this opens all pipelines, so that `validate` can
+        // find a cycle among them.
         self.prepare_cycle_check(definition);
+        // Validate the definition without its replication, because every restored pipeline is first opened as
+        // a local one.
         Pipeline::validate(&as_local(definition), &kinds)?;
+        // Check that the limit on open files leaves room for one more pipeline.
         let replaced_definition = None;
         self.capacity.check(definition, replaced_definition).map_err(Refusal::NoRoom)?;
-        // This comes after the validation, which rejects names that would escape the directory.
+        // Use the name in a path only after the validation, which rejects names that would escape the
+        // directory.
         if self.directory.join(name).symlink_metadata().is_ok() {
             let text = format!("the data directory already has an entry named `{name}`");
             return Err(Refusal::Conflict(Problem::new(text).help("move that entry away")));
@@ -208,11 +221,13 @@ impl Pipelines {
         write_wanted_definition(restored, &definition)?;
         tracing::debug!(pipeline = name, will_replicate = true, "adopting a restored pipeline");
         let opened = self.open_restored(restored, &name);
+        // Unlock, because the conversion takes this lock itself.
         drop(one_at_a_time);
         let replicated = opened.and_then(|local| self.replicate_restored(local, &definition));
         match &replicated {
             Ok(_) => self.end_restore(&name),
-            // This only queues the pipeline. The cluster keeps trying to convert it, also after a restart.
+            // Despite its name, `finish_restore` only queues the pipeline. The cluster keeps trying to
+            // convert it, also after a restart.
             Err(_) => cluster.finish_restore(definition),
         }
         replicated
@@ -221,7 +236,8 @@ impl Pipelines {
     /// Moves a restored directory into place, and opens its pipeline. If that fails, the pipeline is removed.
     fn open_restored(&self, restored: &Path, name: &str) -> Result<Arc<Hosted>, Refusal> {
         if let Err(refusal) = move_into_place(restored, &self.directory, name) {
-            // If the directory is gone from its old place, it was moved, and only the sync has failed.
+            // `move_into_place` renames, and then syncs the data directory. If the directory is gone from its
+            // old place, only the sync has failed, so the pipeline is in place and must be removed.
             if let Refusal::Failed(problem) = &refusal
                 && matches!(restored.try_exists(), Ok(false))
             {
@@ -241,7 +257,8 @@ impl Pipelines {
         // Nothing is lost: no client has used the pipeline yet, and the backup still has all its data.
         let may_remain = remove_directory(&directory).is_err() && directory.try_exists().unwrap_or(true);
         if may_remain {
-            // Make the problems visible, because a repeated restore skips a pipeline that exists.
+            // A repeated restore skips a pipeline that exists, so it wouldn't repair this one. Record the
+            // pipeline as failed, so that the operator sees the problems.
             self.fail(name, problems);
         }
     }
@@ -254,6 +271,8 @@ impl Pipelines {
     ) -> Result<Arc<Hosted>, Refusal> {
         // The conversion reopens the stream, so no handle may remain.
         drop(local);
+        // Changing a local pipeline to a replicated definition converts it. `None` skips the check that the
+        // pipeline is unchanged since a client read it.
         self.change(definition.clone(), None, STOP_TIMEOUT).map_err(|refusal| {
             let name = &definition.name;
             let text = format!("`{name}` was restored, but isn't replicated yet: {}", refusal.into_text());

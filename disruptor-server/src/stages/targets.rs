@@ -1,5 +1,8 @@
 //! The targets that stages may call. Both the host name and its resolved address are checked, because the
 //! owner of a name can point it at a private address.
+//!
+//! A *target* is an entry of the operator's setting `allow.targets`. A URL's host must match a target. If
+//! that host is a name, each address that it resolves to must also be public, or match a target itself.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -70,6 +73,8 @@ impl Target {
     /// Parses an address, or a name that may begin with `*.`. Without a port, it gets `default_port`.
     fn read_host(text: &str, default_port: Option<u16>) -> Option<Self> {
         let single_address = |address: IpAddr| Host::Network(address.into());
+        // Try addresses first, because the colons of an IPv6 address would be mistaken for the start of a
+        // port.
         if let Ok(address) = text.parse::<IpAddr>() {
             return Some(Self { host: single_address(address), port: default_port });
         }
@@ -114,6 +119,8 @@ pub(super) struct Origin {
 }
 
 impl Origin {
+    /// Returns the host and port of an HTTP or HTTPS URL. Fails for any other URL, and for one with
+    /// credentials.
     pub(super) fn of(uri: &Uri) -> Result<Self, String> {
         let standard = match uri.scheme_str() {
             Some("https") => 443,
@@ -129,6 +136,8 @@ impl Origin {
 
     /// Takes the host and port from a URL's authority. The port defaults to `standard`.
     pub(super) fn new(authority: &Authority, standard: u16) -> Self {
+        // Normalize the host for comparisons: `[::1]` becomes `::1`, and `Example.com.` becomes
+        // `example.com`.
         let host = authority.host().trim_start_matches('[').trim_end_matches([']', '.']).to_ascii_lowercase();
         Self { host, port: authority.port_u16().unwrap_or(standard) }
     }
@@ -142,6 +151,7 @@ impl fmt::Display for Origin {
 }
 
 impl Targets {
+    /// Parses the entries of `allow.targets`. Fails with one problem for each invalid entry.
     pub(super) fn new(texts: &[String]) -> Result<Self, Vec<Problem>> {
         let mut allowed = Vec::new();
         let mut problems = Vec::new();
@@ -165,8 +175,8 @@ impl Targets {
         if self.allows(origin) { Ok(()) } else { Err(format!("this server may not call `{origin}`")) }
     }
 
-    /// Returns the host's addresses that stages may connect to, or an error that explains why none is
-    /// allowed.
+    /// Returns those of the addresses in `found` that stages may connect to. `found` is what the host of
+    /// `origin` resolves to. If no address is left, the error explains why.
     pub(super) fn select(&self, origin: &Origin, found: &[SocketAddr]) -> Result<Vec<SocketAddr>, String> {
         let allowed: Vec<_> = found.iter().copied().filter(|it| self.allows_resolved(*it)).collect();
         match found.first() {
@@ -180,6 +190,8 @@ impl Targets {
         }
     }
 
+    /// Whether a target matches the host and port as the URL gives them. The host is either an IP address or
+    /// a name. A name isn't resolved here.
     fn allows(&self, origin: &Origin) -> bool {
         match origin.host.parse() {
             Ok(address) => self.allows_address(SocketAddr::new(address, origin.port)),
@@ -189,12 +201,15 @@ impl Targets {
         }
     }
 
-    /// Whether stages may connect to an address that an allowed name resolves to.
+    /// Whether stages may connect to an address that an allowed name resolves to. Allowing the name covers
+    /// its public addresses. A private address must be allowed separately.
     fn allows_resolved(&self, address: SocketAddr) -> bool {
         is_public(address.ip()) || self.allows_address(address)
     }
 
     fn allows_address(&self, address: SocketAddr) -> bool {
+        // Turn an IPv4-mapped address such as `::ffff:10.0.0.1` into `10.0.0.1`, so that IPv4 targets match
+        // it.
         let plain = address.ip().to_canonical();
         self.allowed.iter().any(|target| target.allows_port(address.port()) && target.allows_address(plain))
     }
@@ -211,6 +226,8 @@ static PRIVATE: LazyLock<Vec<IpNet>> = LazyLock::new(|| {
 
 /// Whether an address is on the public internet.
 fn is_public(address: IpAddr) -> bool {
+    // An IPv6 address can stand for an IPv4 address, as `::ffff:10.0.0.1` and `64:ff9b::10.0.0.1` do. It is
+    // then public only if that IPv4 address is.
     let address = address.to_canonical();
     let destination = embedded_ipv4(address).map_or(address, IpAddr::V4);
     !PRIVATE.iter().any(|network| network.contains(&destination))

@@ -2,6 +2,11 @@
 //!
 //! The same log would stop the next run in the same way. So the service waits until something has changed:
 //! the operator restarts it, a skip is recorded here or by the leader, or a storage failure may have passed.
+//!
+//! A *run* is one start of the service's ring and stages. A *decision* lets later runs get past a failure: it
+//! skips an input, a timer or an effect, or accepts a divergence. Decisions are stored in a note of the log.
+//! The operator usually asks for one. But if a client's call emits an output that can't be stored, the leader
+//! skips that call by itself, which *refuses* the call.
 
 use std::time::{Duration, Instant};
 
@@ -28,8 +33,9 @@ pub(super) struct Attempt {
 }
 
 impl Attempt {
-    /// Whether a standby should check again if its build fits the stored data. It should if this attempt
-    /// found a misfit, and the manifest, a snapshot or the standby's role has changed since.
+    /// Whether a standby should start another run, to check again that its build fits the stored data. It
+    /// should if this attempt failed on the settings or a snapshot, and if something has changed since: the
+    /// manifest, a snapshot, or whether this replica leads.
     fn should_recheck_build<D: Declaration>(
         &self,
         shared: &Shared<D>,
@@ -47,11 +53,11 @@ impl Attempt {
     }
 }
 
-/// What the verdict on a build depends on.
+/// The inputs of the check whether this build may run on the stored data. If they change, so may its result.
 #[derive(PartialEq, Eq)]
 pub(super) struct Judged {
     leads: bool,
-    /// Those of the manifest and of the snapshots.
+    /// The versions of the notes with the manifest and the snapshots. A version grows with each save.
     note_versions: [u64; 3],
 }
 
@@ -87,7 +93,9 @@ impl Refusal {
     }
 }
 
-/// Reports a failure, and waits until another run may succeed, or the service is told to stop.
+/// Reports a failure, and waits until another run may succeed, or the service is told to stop. While it
+/// waits, the leader also records a decision for the failure, once one is allowed. `attempt` describes the
+/// start of the failed run.
 pub(super) fn wait<D: Declaration>(
     shared: &Shared<D>,
     streams: &Streams,
@@ -101,7 +109,8 @@ pub(super) fn wait<D: Declaration>(
     let retry_at = if may_retry { Some(Instant::now() + backoff.next_delay()) } else { None };
     let is_retry_due = || retry_at.is_some_and(|at| Instant::now() >= at);
     loop {
-        // Read this first, so that `decide_or_report` sees any skip that was allowed before the restart.
+        // Read the restart command before `decide_or_report` runs. If the operator has allowed a skip and
+        // then asked for a restart, the skip is thus recorded before the restart.
         let must_restart = lock(&shared.commands).restart;
         if let Some(next) = decide_or_report(shared, streams, &failure, attempt, refusal.call()) {
             return next;
@@ -113,8 +122,11 @@ pub(super) fn wait<D: Declaration>(
     }
 }
 
-/// Looks for a decision that gets the service past the failure, and reports the failure if there is none.
-/// Returns what follows the wait, or `None` if there is neither a decision nor a stop.
+/// Records a decision for the failure if one is allowed, and returns `Next::Run` if the stored decisions have
+/// changed. On a standby, they change through replication.
+///
+/// Otherwise it reports the failure, and returns `Next::Stop` if the service is stopping, or `None` to keep
+/// waiting. In every case, the calls in flight fail. `refused_call` is the call that the service may refuse.
 fn decide_or_report<D: Declaration>(
     shared: &Shared<D>,
     streams: &Streams,
@@ -134,7 +146,8 @@ fn decide_or_report<D: Declaration>(
         Ok(()) => report(shared, failure),
         Err(error) => report(shared, &error),
     }
-    // Notify callers only now, so that the status already shows the failure when they check it.
+    // Fail the calls in flight only now, so that the status already shows the failure when their callers
+    // check it.
     shared.gate.interrupt(failure, None);
     if is_stopping { Some(Next::Stop) } else { None }
 }
@@ -144,12 +157,14 @@ fn may_pass_by_itself<D: Declaration>(shared: &Shared<D>, failure: &Failure) -> 
     if failure.kind == FailureKind::Storage {
         return true;
     }
-    // A standby retries if it has no usable snapshot, because the leader may still replicate one.
+    // A standby retries if it has no usable snapshot, because the leader may still replicate one. A failure
+    // that names a stage is different: there is a snapshot, but that stage can't load it.
     let lacks_snapshot = failure.kind == FailureKind::Snapshot && failure.stage.is_none();
     lacks_snapshot && !shared.signals.leads.get()
 }
 
-/// Interrupts the calls in flight. If the decision has refused a call, the reason names that call.
+/// Fails the calls in flight with `Interrupted`, which leaves open whether they were applied. If the decision
+/// has refused a call, the reason names that call, and its caller can be told that it had no effect.
 fn interrupt_after_decision<D: Declaration>(
     shared: &Shared<D>,
     failure: &Failure,
@@ -167,16 +182,21 @@ fn interrupt_after_decision<D: Declaration>(
 /// Decides whether the service may refuse the failed call. It must be a client's call whose output can't be
 /// stored, with no sign that an earlier run answered it.
 fn judge_refusal<D: Declaration>(shared: &Shared<D>, streams: &Streams, failure: &Failure) -> Refusal {
+    // `is_refusal` marks a client's call that has emitted an output that can't be stored.
     let sequence = match failure.sequence {
         Some(sequence) if failure.is_refusal => sequence,
         _ => return Refusal::NotAllowed,
     };
+    // `live_from` is where the log ended when this replica went live as its leader. An earlier call may have
+    // been answered by another leader.
     let may_be_from_other_leader =
         streams.log.has_quorum() && lock(&shared.current).live_from.is_none_or(|from| sequence < from);
     if may_be_from_other_leader {
-        // That leader's build or limits may differ, and its last answers leave no trace in the log.
+        // With another build or other limits, that leader may have stored the output and answered the call.
+        // `is_handled` can't rule that out, because a leader's last answers leave no trace in the log.
         return Refusal::MaybeAnsweredElsewhere;
     }
+    // Refuse only if the stored data can be read, and shows no earlier handling of the call.
     match checks::is_handled(shared, streams, sequence) {
         Ok(false) => Refusal::Allowed(sequence),
         Ok(true) | Err(_) => Refusal::NotAllowed,
@@ -190,6 +210,7 @@ fn note_earlier_answer<D: Declaration>(
     refusal: Refusal,
     failure: &mut Failure,
 ) {
+    // The service won't skip this call by itself, so tell the operator what to check before skipping it.
     if refusal == Refusal::MaybeAnsweredElsewhere {
         failure.reason += "; the call arrived before this server last became the leader, and may \
                            have been answered, so first check that all servers have the same build and \
@@ -198,6 +219,7 @@ fn note_earlier_answer<D: Declaration>(
     if failure.kind == FailureKind::Input
         && let Some(sequence) = failure.sequence
     {
+        // An answered input can't be skipped, because its caller may rely on the reply.
         failure.is_answered = checks::is_handled(shared, streams, sequence) == Ok(true);
     }
 }
@@ -215,12 +237,16 @@ fn is_allowed_by_operator<D: Declaration>(shared: &Shared<D>, failure: &Failure,
     if failure.kind == FailureKind::Diverged {
         return commands.accepted_divergences.contains(&sequence);
     }
-    // An answered call can't be skipped. It counts as allowed only so that `decide` can report the obstacle.
+    // An answered call can't be skipped, but the operator's request for it still counts here. `decide` then
+    // goes on to `check_skippable`, whose error tells the operator why the skip is impossible.
     (failure.can_be_skipped() || failure.is_answered) && commands.skips.contains(&sequence)
 }
 
-/// Records a skip or an accepted divergence for this failure, if this replica may decide that now. It returns
-/// once the decision is replicated, or the service is told to stop.
+/// Records a skip or an accepted divergence for this failure, if this replica may decide that now.
+/// `is_refused` says that the service may skip the call without the operator.
+///
+/// After recording, it waits until the decision is replicated, or the service is told to stop. So `Ok`
+/// doesn't say that a decision was made.
 fn decide<D: Declaration>(
     shared: &Shared<D>,
     streams: &Streams,
@@ -233,20 +259,25 @@ fn decide<D: Declaration>(
         check_skippable(shared, streams, failure, sequence)?;
     }
     if needs_empty_note(streams)? {
-        // There is no decision yet, so this saves an empty note.
+        // Before the first decision, replicate an empty note. A new leader that misses the decision then has
+        // a note with which to undo it on the other replicas. No decision is stored yet, so `decisions` is
+        // empty.
         decisions.save(&streams.log)?;
         let is_replicated = shared.wait_for_standbys(&streams.log);
         if !is_replicated {
             return Ok(());
         }
     }
+    // This is the manifest with which the failed run started.
     let planned_manifest = lock(&shared.current).manifest.clone();
+    // `allow` adds the skip. For a divergence, it instead accepts all differences up to the log's end.
     decisions.allow(failure, planned_manifest.as_ref(), streams.log.next_sequence());
     decisions.save(&streams.log)?;
     use_up_permission(shared, sequence);
     let is_replicated = shared.wait_for_standbys(&streams.log);
     if is_replicated {
-        // The operator's command reads this to learn that the decision is replicated.
+        // Store the number of the recovery whose run has failed. The operator's command reads it, to learn
+        // that the decision for that failure is replicated.
         shared.update(|current| current.decided_recovery = current.status.recoveries);
     }
     Ok(())
@@ -270,7 +301,9 @@ fn sequence_to_decide<D: Declaration>(
     if is_allowed_by_operator(shared, failure, sequence) || is_refused { Some(sequence) } else { None }
 }
 
-/// Fails if the input at `sequence` must not be skipped. The error is `failure`, extended by the obstacle.
+/// Fails if the input at `sequence` must not be skipped, because an effect has acted on it, or an earlier run
+/// has answered it. The error is `failure`, with that obstacle added to its reason. Its kind becomes
+/// `Settings`, which doesn't count as skippable.
 fn check_skippable<D: Declaration>(
     shared: &Shared<D>,
     streams: &Streams,

@@ -86,7 +86,10 @@ impl Case {
         self.0.iter().any(Step::is_slow)
     }
 
-    /// Generates this many random steps. If there are `callers`, a step of a client may come before each.
+    /// Generates `steps` random steps. `generate` makes the input of each call.
+    ///
+    /// If `callers` isn't empty, the case has one client for each caller. Each step may then be preceded by
+    /// an extra one, in which a client connects, reads, disconnects or leaves.
     pub(super) fn generate<D: Declaration>(
         random: &mut Random,
         steps: usize,
@@ -103,6 +106,8 @@ impl Case {
                 let is_first = step == 0;
                 case.extend(generate_client_step(random, callers, is_first));
             }
+            // The width of each range is the step's probability in percent. The table at `Case` explains the
+            // steps and their numbers.
             case.push(match random.number(0..100) {
                 0..70 => {
                     let input = codec::encode_input::<D>(&mut buffer, &generate(random)).map_err(refused)?;
@@ -122,7 +127,8 @@ impl Case {
     }
 }
 
-/// Picks a client, and returns what it does, if anything. At the start of a case, it always connects.
+/// Picks a random client, and returns its next step, or `None` if it does nothing. The client's number is its
+/// index in `callers`. With `is_first`, which marks the start of a case, the client always connects.
 fn generate_client_step(random: &mut Random, callers: &[Caller], is_first: bool) -> Option<Step> {
     let client = random.number(0..callers.len() as u64);
     let connect = || Step::Client(client, callers[client as usize].clone());
@@ -138,6 +144,8 @@ fn generate_client_step(random: &mut Random, callers: &[Caller], is_first: bool)
     }
 }
 
+/// Returns the counterexample for a generated input that can't be encoded as a call. It has no steps, because
+/// the case was never run.
 fn refused(error: String) -> Counterexample {
     let description = format!("The service would refuse a generated input: {error}");
     Counterexample { fault: Fault::Encoding, description, seed: None, case: Case::default() }
@@ -188,7 +196,9 @@ impl FromStr for Case {
     }
 }
 
+/// Parses one line in the format of the table at `Case`. Returns `None` if the line isn't a step.
 fn parse_step(line: &str) -> Option<Step> {
+    // Below, `parse_shown` reads bytes that are written as plain text, or as `0x` and hexadecimal digits.
     let (word, rest) = line.split_once(' ').unwrap_or((line, ""));
     Some(match (word, rest.trim()) {
         ("call", input) => Step::Call(parse_shown(input)?),

@@ -1,4 +1,8 @@
 //! One worker's part of a snapshot, and the check that its state reads back.
+//!
+//! A *worker* runs a stateful stage, or one shard of it. Beside its live state, it keeps `initial`, a copy of
+//! the state from before it started. Saved states are checked by loading them into a clone of `initial`. The
+//! checks' error texts lack a subject, because the caller puts the stage's name in front.
 
 use disruptor_engine::fields::Fields;
 use disruptor_journal::BoxError;
@@ -44,11 +48,13 @@ pub(crate) fn load_state(state: &mut impl State, bytes: &[u8]) -> Result<(), Str
     describe(|| state.load(bytes))
 }
 
-/// Saves a state. A state whose `save` comes from our macros fails here if it wouldn't read back.
+/// Saves a state. If this crate's macros have generated its `save`, this also fails for a value that wouldn't
+/// read back the same.
 pub(crate) fn save_state(state: &impl State) -> Result<Vec<u8>, String> {
     codec::checked(|| save_unchecked(state))
 }
 
+/// Like `save_state`, but without the check that the values would read back the same.
 pub(crate) fn save_unchecked(state: &impl State) -> Result<Vec<u8>, String> {
     let mut bytes = Vec::new();
     describe(|| state.save(&mut bytes)).map(|()| bytes)
@@ -58,8 +64,9 @@ pub(crate) fn fingerprint(saved: &[u8]) -> u64 {
     XxHash64::oneshot(0, saved)
 }
 
-/// Fails if `initial` has changed, which means that it shares data with the live state. A `load` or a replay
-/// on a clone of `initial` would then overwrite the live state.
+/// Fails if `initial` has changed. Nothing handles calls on `initial`, so a change means that it shares data
+/// with the live state, such as an `Arc<Mutex<_>>`. A `load` or a replay on a clone of `initial` would then
+/// overwrite the live state.
 ///
 /// `pristine` is the [`fingerprint`] that `initial` had before the worker started. `None` skips the check.
 pub(crate) fn check_unshared(initial: &impl State, pristine: Option<u64>) -> Result<(), String> {
@@ -80,14 +87,17 @@ pub(crate) fn check_state<S: State>(saved: &[u8], initial: &S, pristine: Option<
     check_unshared(initial, pristine)?;
     let is_still_initial = pristine == Some(fingerprint(saved));
     if is_still_initial {
-        // Until the state changes, `check_unshared` can't detect shared data, so a load isn't safe yet.
+        // `check_unshared` detects shared data only once the live state has changed. The saved state still
+        // equals the initial one, so the data may be shared, and a load could overwrite the live state. Skip
+        // the check.
         return Ok(());
     }
     let mut loaded = initial.clone();
     let saved_again = load_state(&mut loaded, saved)
         .and_then(|()| save_unchecked(&loaded))
         .map_err(|reason| format!("can't load the state that it has saved: {reason}"))?;
-    // The same bytes in a different order are accepted, because loading a `HashMap` can change its order.
+    // Loading a `HashMap` can change its order. So the two saves may differ, as long as each byte value
+    // occurs equally often in both.
     if saved_again != saved && byte_counts(&saved_again) != byte_counts(saved) {
         return Err("saves another state after it has loaded its own; make `load` restore all that `save` \
                     writes"

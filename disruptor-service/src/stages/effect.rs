@@ -1,4 +1,13 @@
 //! Runs a stage with an effect.
+//!
+//! The effect's *position* is the first entry of the log that it hasn't handled. It is kept in the effect's
+//! *port*, the state that this stage shares with the rest of the service. A *follow-up* is a call that the
+//! handler makes to its own service. It waits in the port's *outbox*, which is unrelated to a channel's
+//! outbox, until the log has committed it. A *run* is one start of the service's ring and stages.
+//!
+//! There are two kinds of batch. The ring's batch decides when slots are released, and only `Effect::handle`
+//! deals with it. Elsewhere, "batch" means the handler's batch: calls that were read from the log together.
+//! `Header::ends_batch` marks its last call, and is what the handler gets as `end_of_batch`.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -31,7 +40,8 @@ thread_local! {
 /// The effect whose handler is running on this thread.
 #[derive(Clone, Copy)]
 struct Acting {
-    /// The address of its service's signals, or 0 if there is no such effect.
+    /// Identifies the effect's service, by the address of its `Signals`. It is 0 if no effect's handler is
+    /// running.
     service: usize,
     /// See [`Effect::released`].
     released: Sequence,
@@ -66,7 +76,7 @@ pub struct Effect<D: Declaration> {
     pub(crate) leads: bool,
     pub(crate) skips: Vec<(Sequence, FailureKind)>,
     pub(crate) follow_up: FollowUp<D::Input>,
-    /// True once the position moves through the port's outbox.
+    /// True once the handler has made a follow-up call. From then on, the port's outbox moves the position.
     pub(crate) has_followed_up: bool,
 }
 
@@ -80,7 +90,7 @@ impl<D: Declaration> Effect<D> {
         call: impl FnOnce(&mut FollowUp<D::Input>) -> R,
     ) -> HandlerResult {
         let handled = if header.is_call() { self.call(header, call) } else { self.handle_other(header) };
-        // A stage releases its slots only at the end of a batch. Record that for `acting_effect`.
+        // A stage releases its slots only at the end of the ring's batch. Record that for `acting_effect`.
         if end_of_batch && handled.is_ok() {
             self.released = header.sequence + 1;
         }
@@ -101,12 +111,16 @@ impl<D: Declaration> Effect<D> {
         if self.has_handled(header.sequence) {
             return Ok(());
         }
+        // The supervisor has stopped waiting for this stage, and another run may have begun. That run handles
+        // the remaining calls, so this stage must not.
         if self.ports.has_ended.get() {
             return Err(Fatal::new("the run has ended while the effect was stuck").into());
         }
+        // `skips` has the operator's decisions to skip a failure in this stage.
         let is_skipped = self.skips.contains(&(header.sequence, FailureKind::Effect));
         if is_skipped {
-            // The handler never sees this call, so `is_in_batch` stays as it is.
+            // The handler never sees this call, so the call neither begins nor ends a batch, and
+            // `is_in_batch` stays as it is.
             let stores_position = true;
             return self.advance(header.sequence + 1, stores_position);
         }
@@ -127,6 +141,8 @@ impl<D: Declaration> Effect<D> {
         header: &Header,
         call: impl FnOnce(&mut FollowUp<D::Input>) -> R,
     ) -> HandlerResult {
+        // A handler that works in batches may buffer its work until the batch's last call. Until then, this
+        // flag keeps `advance` from moving the position, so that a crash repeats the whole batch.
         self.is_in_batch = self.works_in_batches && !header.ends_batch();
         self.run_handler(header, call)?;
         if !self.follow_up.inputs.is_empty() {
@@ -144,10 +160,13 @@ impl<D: Declaration> Effect<D> {
         call: impl FnOnce(&mut FollowUp<D::Input>) -> R,
     ) -> HandlerResult {
         let outcome = self.run_guarded(header, call);
+        // This is set if the handler has made a follow-up call that can't be stored. Take it before any
+        // return, so that it can't be blamed on a later call.
         let follow_up_error = self.follow_up.error.take();
         let returned = match outcome {
             Ok(returned) => returned,
-            // A panic stops the service under any policy.
+            // The handler has panicked, or wasn't allowed to run. `stop` stops the service, whatever the
+            // stage's `on_error` policy is.
             Err(reason) => return Err(stop(&self.ports, self.failure(header, &reason))),
         };
         if let Err(error) = returned {
@@ -162,8 +181,11 @@ impl<D: Declaration> Effect<D> {
         }
     }
 
-    /// Calls the handler with this thread marked as `ACTING`, and returns the handler's own result. Fails
-    /// with a reason if the handler panics, or must not run.
+    /// Calls the handler, and returns the handler's own result. Fails with a reason if the handler panics, or
+    /// if the crash isolation in `guard` doesn't let it run.
+    ///
+    /// Meanwhile, the thread is marked in `ACTING`. A blocking call from the handler to its own service could
+    /// wait forever, and `acting_effect` uses the mark to detect such a call.
     #[inline(always)]
     fn run_guarded<R: Returns>(
         &mut self,
@@ -181,9 +203,12 @@ impl<D: Declaration> Effect<D> {
     /// Records an error that the handler has returned, and discards the follow-up calls of that attempt.
     #[cold]
     fn record_error(&mut self, header: &Header, error: &dyn std::fmt::Display) {
-        // If the handler works in batches, the error leaves its batch unfinished, even at the last call.
+        // If the handler works in batches, the error leaves its batch unfinished, even at the last call. The
+        // position then stays until the handler completes a batch.
         self.is_in_batch = self.works_in_batches;
         self.follow_up.inputs.clear();
+        // The port only keeps the last error. The stage's `on_error` policy decides whether the service
+        // stops.
         *lock(&self.ports.effects[self.port].error) = Some(self.failure(header, error));
     }
 
@@ -191,6 +216,9 @@ impl<D: Declaration> Effect<D> {
     /// log.
     #[inline(never)]
     fn send_follow_ups(&mut self, sequence: Sequence) {
+        // Each follow-up is identified by its cause: the sequence of the call that the effect ran for, and
+        // its index among that call's follow-ups. If the effect is repeated, the causes show which follow-ups
+        // the log already has.
         let inputs = (0..).zip(self.follow_up.inputs.drain(..));
         let calls = inputs.map(|(index, input)| FollowUpCall { cause: Cause { sequence, index }, input });
         self.ports.effects[self.port].update_outbox(sequence, |outbox| outbox.calls.extend(calls));
@@ -222,8 +250,8 @@ impl<D: Declaration> Effect<D> {
     /// On a standby, moves past a call if no leader will run this effect for it.
     fn skip_if_no_leader_runs_effect(&mut self, sequence: Sequence) {
         let port = &self.ports.effects[self.port];
-        // Only a replay, a simulation and a stage process lack a stored position. The first two have no
-        // leader to wait for.
+        // Three kinds of run lack a stored position: the replay tool, a simulation, and a process that runs
+        // only stages, without the log. The first two have no leader to wait for.
         let is_replay_or_simulation = port.position.is_none() && !self.ports.is_stage_process();
         if is_replay_or_simulation {
             self.next = sequence + 1;
@@ -239,13 +267,17 @@ impl<D: Declaration> Effect<D> {
     #[inline(never)]
     fn handle_other(&mut self, header: &Header) -> HandlerResult {
         // Move the position past the slot, so that an idle effect doesn't look stuck. Only two kinds of run
-        // do so: a leader's after its replay, and a side run (see `ring/side_run.rs`).
+        // do so. One is a leader's run that has finished its replay (`is_live`). The other is a *side run*,
+        // which is kept only to run the effects, while a second run answers the calls.
         let reports_progress = || self.ports.is_live.get() || self.ports.side_run.is_aside();
         if !self.has_handled(header.sequence) && reports_progress() {
             let stores_position = false;
             self.advance(header.sequence + 1, stores_position)?;
         }
         if header.has(Header::SNAPSHOT) {
+            // The part says that the effect has seen every call before the snapshot. With `is_in_batch`, the
+            // snapshot isn't saved, because a recovery from it wouldn't repeat the calls of the unfinished
+            // batch.
             self.ports.contribute(Part::Effect { effect: self.port, is_in_batch: self.is_in_batch });
         }
         Ok(())
@@ -255,13 +287,15 @@ impl<D: Declaration> Effect<D> {
     /// new position survives a crash of this process.
     #[inline]
     fn advance(&mut self, next: Sequence, stores_position: bool) -> HandlerResult {
+        // The handler may only have buffered its work so far, so a crash must repeat the batch's calls.
         if self.is_in_batch {
             return Ok(());
         }
         self.next = next;
         let port = &self.ports.effects[self.port];
         if self.has_followed_up {
-            // Let the outbox move the position. It stops at the first call whose follow-ups aren't committed.
+            // Tell the outbox how far the effect has run, without changing its calls. It moves the position,
+            // but not past a call whose follow-ups aren't committed, so that a crash can't lose them.
             port.update_outbox(next, |_| ());
         } else {
             port.advance(next);

@@ -24,8 +24,12 @@ impl Replica {
         *end
     }
 
-    /// Makes the next [`confirm_lead`](Self::confirm_lead) ask a majority. This is needed once a follower's
-    /// call has ended, because followers whose connections break elect another leader without any wait.
+    /// Ends the time in which this leader's stages may act, so that the next
+    /// [`confirm_lead`](Self::confirm_lead) asks a majority.
+    ///
+    /// Each follower keeps a long-lived request open to its leader, and this is called when such a request
+    /// ends. The connection may have broken, and followers then elect another leader without waiting for the
+    /// `lease`.
     pub(super) fn give_up_lease(&self) {
         *lock(&self.lease_end) = Instant::now();
     }
@@ -35,8 +39,9 @@ impl Replica {
     /// time, so only an idle or a former leader has to ask.
     pub(crate) async fn confirm_lead(&self) -> io::Result<Instant> {
         let mut end = *lock(&self.lease_end);
-        // The process may be paused right after the majority has replied, until the renewed time has passed
-        // too. So a second round checks that time, and asks once more if necessary.
+        // The first iteration renews the time if it has passed. The process may be paused right after the
+        // majority has replied, until the renewed time has passed too. So a second iteration checks the
+        // renewed time, and asks once more if necessary.
         for _ in 0..2 {
             if self.leading().is_none() {
                 return Err(io::Error::other("this server no longer leads the pipeline"));
@@ -46,6 +51,7 @@ impl Replica {
                 break;
             }
             self.ask_majority().await?;
+            // Count from before the request. The followers heard from this leader no earlier than that.
             end = self.renew_lease(now);
         }
         Ok(end)
@@ -53,6 +59,8 @@ impl Replica {
 
     /// Fails unless a majority confirms within `LEADER_TIMEOUT` that this replica leads.
     async fn ask_majority(&self) -> io::Result<()> {
+        // Nothing is read here. With `ReadIndex`, openraft confirms the leadership by sending heartbeats to
+        // the voters.
         let confirming = Box::pin(self.raft.ensure_linearizable(ReadPolicy::ReadIndex));
         if !matches!(timeout(LEADER_TIMEOUT, confirming).await, Ok(Ok(_))) {
             return Err(io::Error::other("no majority confirms that this server leads the pipeline"));

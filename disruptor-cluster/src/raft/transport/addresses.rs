@@ -1,6 +1,8 @@
-//! Remembers the addresses that a node has learned and its settings lack, for as long as a member is there.
-//! Servers that have replaced all configured peers then find each other after any outage, and after a
-//! restart.
+//! Stores the addresses of peers that a node has learned at run time, and that its settings don't list. An
+//! address is kept for as long as its peer is a member of the cluster.
+//!
+//! Over time, new servers may replace all the peers in the settings. The stored addresses let these servers
+//! find each other after an outage or a restart.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,7 +17,7 @@ const FILE: &str = "addresses";
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Learned {
-    /// The address of the node that has learned them.
+    /// The address of the node that wrote this file.
     own: String,
     pub(crate) peers: BTreeMap<DiskId, String>,
 }

@@ -21,12 +21,14 @@ pub(crate) struct Greeting {
     pub(crate) name: String,
     pub(crate) url: String,
     pub(crate) address: String,
+    /// The id of the sender's disk, with a record of its recent boots.
     pub(crate) lineage: Lineage,
     /// The addresses of the nodes that this one has heard from lately.
     pub(crate) known: Vec<String>,
     /// How long the sender waits for a sign of life. Both sides use the longer time.
     pub(crate) timeout: Duration,
-    /// In a response: the caller's disk has forgotten something, and must take a new id.
+    /// Set in a response if the receiver's disk is an outdated copy, and so has lost data. That disk must
+    /// then take a new id.
     pub(crate) is_outdated: bool,
 }
 
@@ -60,8 +62,8 @@ pub(crate) async fn read_greeting(socket: &mut Socket) -> io::Result<Greeting> {
 
 /// Reads `MAGIC`, and fails at the first byte that differs.
 async fn read_magic(socket: &mut Socket) -> io::Result<()> {
-    // Check each byte as it arrives. A peer that speaks TLS waits for a response, and its first byte already
-    // differs from `MAGIC`.
+    // Check each byte as it arrives, so that a mismatch is noticed without waiting for more. For example, a
+    // peer that speaks TLS differs in its first byte, and is itself waiting for a response.
     for expected in MAGIC {
         let byte = socket.read_u8().await?;
         if byte != expected {

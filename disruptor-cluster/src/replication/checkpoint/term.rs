@@ -3,6 +3,10 @@
 //! JetStream decides which node leads, but it can lose writes that it has acknowledged. Each term is
 //! therefore also stored on the replicas' own disks. A new leader acknowledges nothing until a majority of
 //! the replicas have accepted its term.
+//!
+//! The *log* is the stream's replicated log in JetStream, and a *record* is one of its numbered messages. The
+//! *epoch* increases with each record that names a leader. An operator *resolves* a stream with `cluster
+//! resolve`, which chooses the replica whose events count.
 
 use disruptor_engine::Sequence;
 use serde::{Deserialize, Serialize};
@@ -70,14 +74,16 @@ pub(crate) struct Term {
 }
 
 impl Term {
-    /// Whether a replica with this history and last record may accept the term, while no majority has
-    /// accepted it yet. The replica must not be ahead of where the leader was at its election.
+    /// Whether a replica may accept this term before a majority has accepted it. `history` is the replica's
+    /// history, and `record` the number of its last record. The replica must not be ahead of where the leader
+    /// was at its election. If it is, the leader may lack acknowledged events or notes.
     pub(crate) fn admits(&self, history: History, record: u64) -> bool {
         // With too few voters for a quorum, the log alone decides who leads.
         if self.voters.len() < MIN_QUORUM_VOTERS {
             return true;
         }
-        // An earlier version doesn't report the leader's last record, so then only the histories count.
+        // A leader of an earlier release doesn't report its last record. No record exceeds `u64::MAX`, so
+        // then only the histories count.
         let leader_record = self.basis_record.unwrap_or(u64::MAX);
         let leader_when_elected = (self.basis, leader_record);
         // The records matter only if the histories are equal.
@@ -96,6 +102,8 @@ pub(crate) mod first_fields {
     }
 
     pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Term, D::Error> {
+        // The encoding has only the voters' names, and no `basis_record`. The result therefore looks like a
+        // term from an earlier release.
         let (ballot, id, basis, names, is_rebuild) = Deserialize::deserialize(from)?;
         Ok(Term { ballot, id, basis, basis_record: None, voters: Roster::named(names), is_rebuild })
     }
@@ -116,9 +124,10 @@ pub(crate) struct Divergence {
 impl Divergence {
     /// Whether the term with this ballot ends the divergence, because an operator has resolved the stream.
     pub(crate) fn is_resolved_by(&self, ballot: Ballot) -> bool {
-        // A ballot's `generation` is the epoch of the last resolve that it knows of.
+        // A ballot's `generation` is the epoch of the last resolve that its term knows of.
         let epoch_of_resolve = ballot.generation;
         let diverged_term = self.ballot;
+        // A resolve that the diverged term already knew of can't be the answer to this divergence.
         let is_new_resolve = epoch_of_resolve > diverged_term.generation;
         // An operator who resolved before the diverged term began didn't know about that term's events.
         let is_after_term_began = epoch_of_resolve > diverged_term.epoch;

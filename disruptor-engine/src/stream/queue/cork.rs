@@ -1,5 +1,9 @@
 //! Lets a thread that serves many publishers put all their events into one sync, as `TCP_CORK` does for
 //! packets.
+//!
+//! Normally, appending events to a stream's queue wakes the journal's thread, which syncs them. Inside
+//! `corked`, the append skips that wake-up. It leaves a `Cork` in the thread-local `CORK` instead, which
+//! `corked` returns to its caller. Dropping the cork wakes the journal's thread.
 
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
@@ -39,6 +43,7 @@ pub fn corked<T>(publish: impl FnOnce() -> T) -> (T, Option<Cork>) {
     impl Drop for Scope {
         fn drop(&mut self) {
             IS_CORKED.set(false);
+            // A cork is left here only after a panic. Dropping it starts the sync that it has delayed.
             drop(CORK.take());
         }
     }
@@ -48,18 +53,22 @@ pub fn corked<T>(publish: impl FnOnce() -> T) -> (T, Option<Cork>) {
     (publish(), CORK.take())
 }
 
-/// Whether the sync of the events that were just appended waits until a `Cork` is dropped. That happens only
-/// inside [`corked`]. If the queue has no cork yet, this tries to make one, and then sets `has_cork`.
+/// Decides whether the sync of the events that were just appended waits until a `Cork` is dropped. That
+/// happens only inside [`corked`]. If this returns false, the caller must start the sync.
+///
+/// `has_cork` is the queue's flag that a cork for it exists. If none does, this tries to make one for
+/// `corked` to return, and then sets the flag.
 #[inline]
 pub(super) fn holds_back(has_cork: &mut bool, queue: impl FnOnce() -> Option<Arc<Queue>>) -> bool {
     if !IS_CORKED.get() {
         return false;
     }
-    // One cork is enough for the queue.
+    // Dropping the queue's existing cork starts the sync of these events too.
     if *has_cork {
         return true;
     }
-    // `corked` can return only one cork, and this thread has made one already.
+    // `corked` can return only one cork. If this thread has already made one, such as for another queue, this
+    // sync can't be delayed.
     if CORK.with_borrow(Option::is_some) {
         return false;
     }

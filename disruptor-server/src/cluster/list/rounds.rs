@@ -1,4 +1,8 @@
 //! The rounds in which a thread reconciles this server with the list, and the problem that they report.
+//!
+//! The *list* is the cluster's shared list of replicated pipelines. To *reconcile* is to make this server's
+//! replicas and the list agree, and to *declare* a pipeline is to add it to the list. The server's *problem*
+//! is the text of its current cluster error, if it has one.
 
 use std::time::Instant;
 
@@ -8,7 +12,10 @@ use crate::util::{lock, log};
 
 impl Cluster {
     /// Runs one round: reconciles this server with the list, declares the configured and the restored
-    /// pipelines, and waits for the next round. Until `alone_until`, a server that is alone declares nothing.
+    /// pipelines, and waits for the next round.
+    ///
+    /// `alone_until` ends the time that the server has at its start to join the others. Until then, it
+    /// declares nothing while it knows of no other server.
     pub(in crate::cluster) fn keep_up(&self, alone_until: Instant) {
         let mut result = self.reconcile();
         let is_reconciled = result.is_ok();
@@ -22,7 +29,8 @@ impl Cluster {
         self.wait_for_next_round();
     }
 
-    /// Whether this round may declare pipelines: the server waits for no others, and can read the list.
+    /// Whether this round may declare pipelines. The server must no longer be waiting to join other servers,
+    /// and must be able to read the list. `is_reconciled` says that this round's `reconcile` has succeeded.
     fn may_declare(&self, alone_until: Instant, is_reconciled: bool) -> bool {
         // The servers that this one is trying to join may already have the pipelines.
         let is_alone = self.count_servers() <= 1;
@@ -36,9 +44,12 @@ impl Cluster {
     /// Makes the round's first error this server's problem, and notes that a round has run.
     fn report_round(&self, result: Result<(), Refusal>) {
         let problem = result.err().map(|refusal| self.describe_round_error(refusal));
+        // Log only a change, so that a lasting problem isn't logged in every round. A server that is stopping
+        // or leaving the cluster keeps the problem that it has.
         if self.ensure_running().is_ok() && self.problem() != problem {
             self.log_and_set_problem(problem);
         }
+        // This is set even after an error. It means only that the server has tried to open its replicas.
         lock(&self.state).has_reconciled = true;
     }
 
@@ -53,7 +64,8 @@ impl Cluster {
     }
 
     fn has_ever_read_list(&self) -> bool {
-        // Each round that has read the list sets `unsettled`.
+        // `unsettled` has the names that the last round failed to reconcile. It stays `None` until a round
+        // has read the list.
         lock(&self.state).unsettled.is_some()
     }
 
@@ -69,13 +81,16 @@ impl Cluster {
         }
     }
 
+    /// Waits until the list changes, the pause between two rounds is over, or the server begins to stop.
     fn wait_for_next_round(&self) {
-        // On Raft, a change of the list ends the wait at once. So the pause can be long, unless a failure
-        // needs a retry.
+        // On Raft, a change of the list ends the wait at once, so the pause can be long: `settled_rest` grows
+        // with the number of replicas. The pause stays short if a failed round or a failed pipeline needs a
+        // retry.
         let is_settled = self.is_raft() && self.problem().is_none() && self.pipelines.failures().is_empty();
         let pause = if is_settled { self.settled_rest() } else { INTERVAL };
         let until = Instant::now() + pause;
         loop {
+            // Wait for only one `INTERVAL` at a time, so that a stop is noticed during a long pause.
             let has_changed = self.backend().wait_for_declarations(INTERVAL);
             if has_changed || Instant::now() >= until || self.ensure_running().is_err() {
                 return;

@@ -1,5 +1,9 @@
-//! Brings the pipelines into the list that no client is waiting for: those of the configuration, and those
-//! whose restore hasn't finished. Each round tries all that are left, so one that fails holds up no other.
+//! Adds two kinds of pipelines to the cluster's list in the background: those of the server's configuration,
+//! and those whose restore hasn't finished. No client is waiting for either kind.
+//!
+//! The *list* is the cluster's shared list of replicated pipelines, and to *declare* a pipeline is to add it
+//! there. A configured pipeline is *wanted* until it has been dealt with. A thread works in *rounds*. Each
+//! round tries all pipelines that are left, so one that fails holds up no other.
 
 use std::sync::Arc;
 
@@ -13,16 +17,19 @@ use crate::cluster::{Cluster, describe};
 use crate::pipelines::{Hosted, Refusal, unfinished_restores};
 use crate::util::{lock, log};
 
-/// The local pipeline, that is, the one without replicas, that has the name of a configured pipeline.
+/// What kind of local pipeline has the name of a configured pipeline. A *local* pipeline has no replicas.
 enum Local {
     Absent,
+    /// The configured pipeline is a service's log, and the local one is open.
     OpenServiceLog(Arc<Hosted>),
     UnopenedServiceLog,
+    /// The configured pipeline isn't a service's log.
     Ordinary,
 }
 
 impl Cluster {
-    /// Declares this pipeline as soon as the list is reachable.
+    /// Queues a configured pipeline, which a round declares as soon as the list is reachable. It replaces a
+    /// queued definition with the same name.
     pub(crate) fn want(&self, definition: Definition) {
         let wanted = &mut lock(&self.state).wanted;
         wanted.retain(|earlier| earlier.name != definition.name);
@@ -40,17 +47,21 @@ impl Cluster {
         result
     }
 
-    /// Declares one configured pipeline, or deals with a local pipeline of that name. After a success, the
-    /// pipeline is no longer wanted.
+    /// Declares one configured pipeline, unless this server has a local pipeline of that name. A service's
+    /// local log is converted to a replicated one, and any other local pipeline stays as it is. After a
+    /// success, the definition leaves the queue `wanted`.
     fn declare_configured(&self, definition: &Definition) -> Result<(), Refusal> {
         let name = &definition.name;
         let one_at_a_time = self.pipelines.lock_changes();
         let result = match self.find_local(definition) {
             Local::Absent => {
+                // If the list already has this name, `declare` changes nothing, and returns the existing
+                // entry.
                 let declared = self.declare(definition, Creator::Configuration);
                 declared.map(|it| log_if_changed(definition, &it.listing))
             }
             Local::OpenServiceLog(local) => {
+                // Unlock, because the conversion takes this lock itself.
                 drop(one_at_a_time);
                 self.replicate_service_log(local, definition)
             }
@@ -73,6 +84,7 @@ impl Cluster {
         if !self.has_local(&configured.name) {
             return Local::Absent;
         }
+        // The pipeline exists on the disk, but `get` finds it only if it is open.
         let is_service = configured.service.is_some();
         match self.pipelines.get(&configured.name) {
             Some(local) if is_service => Local::OpenServiceLog(local),
@@ -83,7 +95,7 @@ impl Cluster {
 
     /// Converts a service's local log to a replicated log, with the configured consistency. If it stayed
     /// local, the other servers would start a second instance of the service with an empty state. The caller
-    /// must not hold the change lock.
+    /// must not hold the lock of `lock_changes`, because `change` takes it.
     fn replicate_service_log(&self, local: Arc<Hosted>, configured: &Definition) -> Result<(), Refusal> {
         let mut replicated = local.pipeline.spec().clone();
         replicated.consistency = configured.consistency;
@@ -107,11 +119,15 @@ impl Cluster {
     /// Converts a restored pipeline from local to replicated if necessary, and marks its restore as finished.
     fn replicate_restored(&self, definition: &Definition) -> Result<(), Refusal> {
         let name = &definition.name;
+        // `record` describes this server's replica, if it has one. While `is_converting` is set, the pipeline
+        // isn't in the list yet.
         let is_converted = || self.record(name).is_some_and(|record| !record.is_converting);
+        // `is_restoring` looks for a file in the pipeline's directory, which `end_restore` removes below.
         if self.pipelines.is_restoring(name) && !is_converted() {
             tracing::debug!(pipeline = name, "continuing an unfinished restore");
             match self.change(definition, None, HANDOVER_TIMEOUT) {
-                // A conflict means that another pipeline has taken the name. Give up, since an alert says so.
+                // A conflict means that the cluster already has another pipeline with this name. Stop trying,
+                // and leave this one local. An alert tells the operator.
                 Ok(_) | Err(Refusal::Conflict(_)) => {}
                 Err(refusal) => return Err(postponed(name, refusal)),
             }
@@ -146,12 +162,13 @@ fn postponed(name: &str, refusal: Refusal) -> Refusal {
 /// Tells the operator that a change in the configuration has no effect on a pipeline that exists.
 fn log_if_changed(configured: &Definition, listing: &Listing) {
     let name = &configured.name;
-    // A definition without settings accepts any existing pipeline. Its service and its consistency don't
-    // count as settings.
+    // A configuration that has no settings for the pipeline accepts any existing definition, so nothing is
+    // logged. `bare` is such a configuration: it has only the name, the service and the consistency.
     let mut bare = Definition::new(name);
     bare.service = configured.service.clone();
     bare.consistency = configured.consistency;
     let has_settings = *configured != bare;
+    // `stored` serializes a definition to the text that the list would hold for it.
     if has_settings && stored(configured).is_ok_and(|text| text != listing.definition) {
         log(format_args!(
             "pipeline `{name}` keeps its old definition: to change it, run `disruptor pipeline apply`"

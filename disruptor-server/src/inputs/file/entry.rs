@@ -1,4 +1,8 @@
 //! The state of a file at the time of a scan.
+//!
+//! A file input *scans* for its files again and again, and makes an `Entry` for each file that it finds. A
+//! file's *content* is its bytes after decompression, without leading zeros. A *fingerprint* identifies
+//! content by its length and by checksums of its start and its end.
 
 use std::fs::{self, File, Metadata};
 use std::io::{self, ErrorKind};
@@ -91,6 +95,7 @@ pub(super) struct Cache {
 }
 
 impl Cache {
+    /// Whether computing the fingerprint has shown that the file is a damaged or incomplete archive.
     pub(super) fn is_damaged(&self) -> bool {
         matches!(self.fingerprint.get(), Some(Err(_)))
     }
@@ -122,7 +127,8 @@ impl Entry {
         matches!(self.role, Role::Held { .. })
     }
 
-    /// Updates the entry to the file's current version.
+    /// Reads the file's size and modification time again, and empties the cache if they have changed. Does
+    /// nothing if the path is gone, or leads to another file by now.
     pub(super) fn refresh(&mut self) {
         let Ok(metadata) = fs::metadata(&self.path) else { return };
         let version = Version::of(&metadata);
@@ -134,6 +140,7 @@ impl Entry {
 
     /// Opens the file. Fails with [`ErrorKind::NotFound`] if the file was renamed since the scan.
     pub(super) fn open(&self) -> io::Result<Content> {
+        // This file was deleted or renamed, but the input still has it open.
         if let Role::Held { file, .. } = &self.role {
             return Content::new(Arc::clone(file));
         }
@@ -141,6 +148,7 @@ impl Entry {
         // otherwise block.
         let file =
             File::options().read(true).custom_flags(OFlags::NONBLOCK.bits() as i32).open(&self.path)?;
+        // Another file may have taken the path since the scan, as after a log rotation.
         if FileId::of(&file.metadata()?) != self.id {
             return Err(ErrorKind::NotFound.into());
         }
@@ -177,8 +185,8 @@ impl Entry {
     pub(super) fn starts_with(&self, prefix: &Fingerprint) -> io::Result<bool> {
         let content = self.open()?;
         match self.cache.fingerprint.get() {
-            // A shortcut that saves decompressing the file: content that isn't longer than the wanted prefix
-            // matches only if it equals that prefix.
+            // If the fingerprint of the whole content is cached, it can save decompressing the file. Content
+            // that is shorter than the prefix can't match, and content of the same length must equal it.
             Some(Ok(whole)) if content.is_compressed && whole.length <= prefix.length => Ok(whole == prefix),
             _ => content.starts_with(prefix),
         }

@@ -1,4 +1,7 @@
 //! Points at regular intervals. They are run-length encoded, so idle pipelines take almost no memory.
+//!
+//! A *step* is one such interval of time. Steps are numbered from 1970 on, and a *point* holds the metrics of
+//! one step.
 
 use std::collections::VecDeque;
 use std::iter::repeat_n;
@@ -33,6 +36,7 @@ impl Point {
             merged.failed += point.failed;
             count += 1.0;
         }
+        // Without any point, this divides 0 by 0, but the result is then discarded.
         merged.rate = rounded(f64::from(merged.rate / count));
         (count > 0.0).then_some(merged)
     }
@@ -76,8 +80,11 @@ impl Series {
         self.runs.iter()
     }
 
-    /// Adds the point for a step, and keeps only the last `most` points. If the clock was set back, the
-    /// points from this step onward are replaced.
+    /// Adds the point for a step, and keeps only the last `most` points. `None` means that the step has no
+    /// data.
+    ///
+    /// If the series has already reached `step`, as after the clock was set back, the points from `step`
+    /// onward are removed first.
     pub(super) fn put(&mut self, step: u64, point: Option<Point>, most: u64) {
         if step <= self.end {
             let replaced_points = self.end + 1 - step;
@@ -140,12 +147,13 @@ impl Series {
         self.points_from(*steps.start()).take(count as usize)
     }
 
-    /// Returns the points from the step `start` on, without end, with `None` for each step outside the
-    /// series.
+    /// Returns an endless iterator over the points from the step `start` on. It yields `None` for each step
+    /// outside the series.
     fn points_from(&self, start: u64) -> impl Iterator<Item = Option<Point>> {
         let first_stored = self.end + 1 - self.length;
         let stored = self.runs.iter().flat_map(|run| repeat_n(run.point, run.length as usize));
-        // If `start` is before the stored points, pad them. If it is later, skip some.
+        // If `start` is before the first stored step, begin with a `None` for each missing step. If `start`
+        // is after it, skip the stored points before `start`.
         let padding = repeat_n(None, first_stored.saturating_sub(start) as usize);
         let stored_from_start = stored.skip(start.saturating_sub(first_stored) as usize);
         padding.chain(stored_from_start).chain(std::iter::repeat(None))
