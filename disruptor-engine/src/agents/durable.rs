@@ -1,4 +1,8 @@
 //! An agent on a stream, as a task of the supervisor.
+//!
+//! A *control message* is an event in the stream that tells an agent to pause, resume, drain (end) or reload.
+//! The agent's *outputs* are the messages that it publishes. They wait in its *outbox* while the stream has
+//! no room. An agent may have several *workers*, and each worker's `Route` decides which messages it gets.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,7 +41,8 @@ pub(super) struct Setup<M: MessageType> {
 pub(super) fn run<M: MessageType>(setup: Setup<M>, consumer: Consumer) {
     let settings = Arc::clone(&setup.settings);
     let progress = Arc::clone(&setup.shared.progress);
-    // The user's factory is dropped only after the agent counts as stopped, because dropping it may block.
+    // Keep the user's factory alive to the end of this function. Dropping it may block, and that must not
+    // delay reporting the agent as stopped.
     let _factory = Arc::clone(&setup.factory);
     let stream = Arc::clone(&consumer.core);
     let task = Durable {
@@ -89,12 +94,14 @@ fn read_until_resume(reader: &mut Consumer, agent: &str) -> Result<bool, Failure
 }
 
 impl<M: MessageType> Durable<M> {
-    /// Carries out a control message, if it is for this agent.
+    /// Carries out a control message, if it is for this agent. To drain or reload, it only sets `plan`, which
+    /// the next `begin` returns to the supervisor.
     fn obey(&mut self, event: &Event<'_>) -> Taken {
         match control_for(event, &self.setup.settings.name) {
             Some(Control::Pause) => return self.pause_at(event.sequence),
             Some(Control::Drain) => self.plan = Some(Plan::End),
             Some(Control::Reload) => self.plan = Some(Plan::Restart),
+            // The message is for another agent, or it is a `Resume`, which `begin` looks for during a pause.
             _ => {}
         }
         Taken::Skipped
@@ -102,20 +109,24 @@ impl<M: MessageType> Durable<M> {
 
     /// Pauses the agent at the pause message with this sequence, unless it was already resumed from it.
     fn pause_at(&mut self, sequence: Sequence) -> Taken {
-        // A deferred message is delivered again when the pause has ended.
+        // The pause message is deferred below, so it is delivered again when the pause has ended. It must not
+        // pause the agent a second time.
         if self.resumed == Some(sequence) {
             return Taken::Skipped;
         }
+        // The agent's own consumer stays here, so `begin` needs a second one to look for the resume message.
         let later_events = Consumer::new(Arc::clone(&self.stream), Start::At(sequence + 1));
         self.pause = Some((sequence, later_events));
         // Deferring keeps the position before the message, so the agent is still paused after a restart.
         Taken::Deferred
     }
 
-    /// Turns a message named in `give_up_on` into a dead letter. A replay only skips it, and reports that.
+    /// Handles a message that the user has listed in `AgentOptions::give_up_on`. A new message becomes a dead
+    /// letter. In a replay, the message is only skipped, and the status says so.
     #[inline]
     fn skip_given_up(&self, sequence: Sequence, is_replay: bool) -> Result<Taken, Failure> {
         if !is_replay {
+            // This kind of failure makes the supervisor dead-letter the message at once.
             return Err(Failure::Event("skipped with `AgentOptions::give_up_on`".to_owned()));
         }
         let error = format!("the replay skipped message {sequence}, as requested by `give_up_on`");
@@ -139,6 +150,7 @@ impl<M: MessageType> Durable<M> {
     #[inline]
     fn handle_new(&mut self, event: Event<'_>) -> Result<Taken, Failure> {
         let progress = &self.setup.shared.progress;
+        // For a sample of the messages, record the time from the event's timestamp until now.
         if progress.handled().is_multiple_of(MESSAGES_PER_SAMPLE) {
             let latency = event.time().elapsed().unwrap_or_default();
             progress.measure(latency, 1);
@@ -168,6 +180,7 @@ impl<M: MessageType> Durable<M> {
     fn call_handler(&mut self, event: Event<'_>, is_replay: bool) -> Result<(), String> {
         let Setup { output, shared, .. } = &mut self.setup;
         let agent = self.agent.as_mut().expect("it was started");
+        // In a replay, `output` drops what the handler publishes, because the stream already has it.
         output.begin(is_replay);
         let mut context = Context::durable(event, output);
         catch(|| context.trace(&shared.name, |context| agent.handle(&self.message, context)))
@@ -177,6 +190,8 @@ impl<M: MessageType> Durable<M> {
     #[inline]
     fn fail_message(&mut self, reason: String) -> Failure {
         self.agent = None;
+        // `output` notes what this attempt has published, so that a retry doesn't publish it again. It also
+        // decides whether the failure counts against the message.
         let failure = self.setup.output.fail(reason);
         // Flush the outbox before reporting the failure. Nothing flushes it during the backoff, and the retry
         // needs room in the outbox for its own outputs.
@@ -194,9 +209,14 @@ impl<M: MessageType> Task for Durable<M> {
         self.agent = None;
         self.plan = None;
         self.pause = None;
+        // The stream may already have outputs of the messages from `position` on. Find those outputs, so that
+        // handling the messages again doesn't publish them twice.
         self.setup.output.restart(&self.stream, position)?;
         let new_agent = self.agent.insert(self.setup.factory.make());
+        // An agent counts as stateful if it returns a snapshot.
         let has_state = new_agent.save().is_some();
+        // Refuse a stateful agent whose workers share messages by load, because a replay could give a message
+        // to another worker.
         self.setup.route.check(has_state).map_err(|error| Failure::Wait(error.to_string()))?;
         Ok(has_state)
     }
@@ -215,14 +235,16 @@ impl<M: MessageType> Task for Durable<M> {
         if self.setup.route.is_alone() {
             return Ok(());
         }
-        // Workers with state must not share messages by load. `start` may have missed that, because an empty
-        // agent may report no state. The snapshot proves that it has one.
+        // `check` refuses stateful workers that share messages by load. The same check in `start` may have
+        // passed, because an agent that is still empty may report no state. The snapshot proves that it has
+        // state.
         let has_state = true;
         self.setup.route.check(has_state)
     }
 
     #[inline]
     fn begin(&mut self) -> Result<Plan, Failure> {
+        // Publish as much of the outbox as the stream has room for.
         self.setup.output.flush().map_err(|error| Failure::Wait(error.to_string()))?;
         if let Some((paused_at, later_events)) = &mut self.pause {
             let is_resumed = read_until_resume(later_events, &self.setup.settings.name)?;
@@ -233,6 +255,8 @@ impl<M: MessageType> Task for Durable<M> {
             self.resumed = Some(*paused_at);
             self.pause = None;
         }
+        // Unless a control message has asked to drain or reload, take one message. `is_full` says why only
+        // one.
         Ok(self.plan.unwrap_or(Plan::Batch(1)))
     }
 
@@ -241,14 +265,18 @@ impl<M: MessageType> Task for Durable<M> {
         let sequence = event.sequence;
         // `has_kind` comes first only because it is faster.
         if event.has_kind() && event.kind() == Some(control::KIND) {
+            // A replay only rebuilds the state, so it doesn't obey old control messages again.
             return Ok(if is_replay { Taken::Skipped } else { self.obey(&event) });
         }
+        // Until `decode` succeeds, `self.message` isn't this event, and `gave_up` must not pass it to the
+        // user's hook.
         self.is_decoded = false;
         if self.setup.settings.given_up.contains(&sequence) {
             return self.skip_given_up(sequence, is_replay);
         }
         self.decode(&event)?;
         self.is_decoded = true;
+        // Skip a message that the agent's filter drops, or that belongs to another worker.
         if !self.setup.route.takes(sequence, &self.message) {
             return Ok(Taken::Skipped);
         }
@@ -262,6 +290,7 @@ impl<M: MessageType> Task for Durable<M> {
     }
 
     fn gave_up(&mut self, reason: &str) {
+        // A message that is listed in `give_up_on` is never decoded, so the hook isn't called for it.
         if self.is_decoded
             && let Some(hook) = &self.setup.settings.on_dead_letter
         {
@@ -270,10 +299,14 @@ impl<M: MessageType> Task for Durable<M> {
     }
 
     fn wake_within(&self) -> Option<Duration> {
+        // `begin` flushes the outbox. So while outputs wait there, it must be called even if no event
+        // arrives.
         (self.setup.shared.outbox() > 0).then_some(OUTBOX_POLL_INTERVAL)
     }
 
     fn must_store(&self) -> bool {
+        // A failure of the journal has lost outputs. Storing the position calls `sync`, which reports the
+        // loss, and the supervisor then handles the messages since the stored position again.
         self.setup.output.has_lost()
     }
 
@@ -282,6 +315,8 @@ impl<M: MessageType> Task for Durable<M> {
     }
 
     fn stored(&mut self, position: Sequence) {
+        // The messages before the stored position won't be retried. So forget which of them this worker has
+        // claimed, and which of their outputs are in the stream.
         self.setup.route.settle_before(position);
         self.setup.output.forget_before(position);
     }

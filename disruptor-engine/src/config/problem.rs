@@ -77,6 +77,7 @@ impl fmt::Display for Problem {
 
 impl From<api::Problem> for Problem {
     fn from(problem: api::Problem) -> Self {
+        // The error code is dropped, because this type has none.
         let api::Problem { text, help, file, line, column, pointer, offset, .. } = problem;
         Self { text, help, file: file.map(String::from), line, column, pointer, offset }
     }

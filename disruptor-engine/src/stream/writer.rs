@@ -7,6 +7,10 @@
 //!
 //! A failed write is never retried here, because the disk may have any part of it. The writer abandons its
 //! queue and ends, and `recovery` reads from the disk which events are stored.
+//!
+//! A stream that is replicated by Raft has a *write-ahead log*, which takes the queue's batches in place of
+//! this thread. The thread then writes only the events that this log has committed, which wait in
+//! `Unwritten`.
 
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -51,7 +55,7 @@ struct RetentionSchedule {
     /// Present if replicas share their retention. The journal then only reports here which events it would
     /// remove, and `propose_retention` passes that on.
     shared_tail: Option<Tail>,
-    /// The end of those events in the last round, or 0.
+    /// The end of those events when retention was last applied, or 0.
     reported_end: Sequence,
 }
 
@@ -65,7 +69,8 @@ impl RetentionSchedule {
     }
 
     fn is_due(&self, now: Instant) -> bool {
-        // The journal also checks its size whenever a segment is full, and may then find more to remove.
+        // With shared retention, don't wait for `due_at` if the journal would remove more events than it last
+        // reported. That can happen because the journal also checks its size whenever a segment is full.
         let has_found_more = self.expirable_end() > self.reported_end;
         has_found_more || self.due_at.is_some_and(|due_at| due_at <= now)
     }
@@ -89,7 +94,8 @@ impl<'a> IdleCheck<'a> {
         Self { activity, due_at }
     }
 
-    /// Calls `begin_suspension` if the check is due. Returns its guard if the stream goes idle now.
+    /// If the check is due, tests whether the stream can go idle. If it can, this closes the queue, and
+    /// returns a guard that pauses the stream's timer thread. If it can't, this schedules the next check.
     fn run_if_due<'core>(
         &mut self,
         now: Instant,
@@ -118,8 +124,10 @@ struct Leftovers {
 
 impl StreamCore {
     /// Creates a queue for publishers in front of this journal, and returns the writer of that queue. No
-    /// event is written until the writer [runs](Writer::run).
+    /// event is written until the writer [runs](Writer::run). `epoch` counts the failures of earlier writers.
     pub(super) fn open_queue(self: &Arc<Self>, journal: Journal, epoch: usize) -> Writer {
+        // The `Tail` is the handle through which the stream reads the journal, and tells it which events to
+        // keep. This journal was just opened, so it must be told.
         *lock(&self.tail) = journal.tail();
         self.update_retention();
         let create = |first_sequence| Queue::new(epoch, first_sequence, self.options.ring);
@@ -129,6 +137,8 @@ impl StreamCore {
             None => create(journal.next_sequence()),
         };
         let _memory = self.options.memory.charge(Use::Pipelines, self.options.running_bytes());
+        // Hand the queue to the publishers. If the stream was closed meanwhile, close the queue instead, so
+        // that the writer ends at once.
         match &mut *self.state() {
             State::Closed => queue.close(),
             state => *state = State::Open(Arc::clone(&queue)),
@@ -156,7 +166,8 @@ impl StreamCore {
 
 impl Writer {
     /// Writes until the stream is closed or goes idle, or until the journal fails. The journal is closed or
-    /// suspended by then.
+    /// suspended by then. `activity` tracks how long the stream has been quiet, and is `None` if the stream
+    /// never goes idle.
     pub(super) fn run(self, activity: Option<&mut Activity>) -> Result<Stopped, String> {
         let queue = Arc::clone(&self.queue);
         // A panic counts as a failure of the journal: recovery then reads from the disk what is stored.
@@ -176,8 +187,11 @@ impl Writer {
         loop {
             let idle_check_at = idle_check.as_ref().map(|check| check.due_at);
             let deadline = [retention.due_at, idle_check_at].into_iter().flatten().min();
+            // After a failed write, close the queue at once, so that it accepts no further events.
             let taken = self.write_next(&core, deadline).inspect_err(|_| self.queue.close())?;
             if matches!(taken, Taken::End) {
+                // The queue is closed and empty. Save the message ids that must outlive their events
+                // (`Options::keep_ids`), because the journal may still remove events until it has closed.
                 core.close_kept_ids();
                 return Ok(Stopped::Closed);
             }
@@ -199,20 +213,26 @@ impl Writer {
 
     /// Applies retention once, and schedules the next time.
     fn apply_retention(&mut self, schedule: &mut RetentionSchedule) {
-        // `propose_retention` uses this counter to drop a proposal that has become outdated meanwhile.
+        // This counter rises when the replica's role changes, or a pause of retention ends. If it has risen
+        // by the time of `propose_retention`, the proposal is outdated, and is dropped.
         let round_at_start = self.core.retention_round();
+        // Tell the journal which events it must keep.
         self.core.update_retention();
         // An error can be ignored here. The next write then fails too, which reopens the journal.
         let _ = self.journal.apply_retention();
+        // If replicas share their retention, the journal has only reported which events it would remove.
+        // Propose that all replicas remove them.
         schedule.reported_end = schedule.expirable_end();
         self.core.propose_retention(schedule.reported_end, round_at_start);
+        // For the events that are removed, save the message ids that must outlive them (`Options::keep_ids`),
+        // and delete their index files ("runs").
         self.core.save_removed_ids();
         self.core.remove_expired_runs();
         schedule.due_at = schedule.period.map(|period| Instant::now() + period);
     }
 
-    /// Frees what the writer holds, and then suspends the journal. `paused_timers` is the guard from
-    /// `begin_suspension`.
+    /// Frees what the writer holds, and then suspends the journal. `paused_timers` is the guard that keeps
+    /// the stream's timer thread from publishing meanwhile.
     fn go_idle(
         self,
         paused_timers: MutexGuard<'_, ()>,
@@ -231,6 +251,7 @@ impl Writer {
             // The stream has a write-ahead log, so the journal gets only what that log has committed.
             return self.write_committed(unwritten, deadline);
         }
+        // A consumer can limit its lag with `Consumer::hold`. Write nothing while one is beyond its limit.
         let consumers_keep_up = core.wait_for_consumers(self.journal.next_sequence(), deadline);
         if !consumers_keep_up {
             return Ok(Taken::Nothing);
@@ -244,10 +265,12 @@ impl Writer {
 
     /// Writes the waiting events with one sync, and hands their batches to the readers.
     fn write(&mut self) -> Result<(), String> {
+        // Events that were published without a time get the current time.
         self.waiting.stamp();
         let first = self.journal.next_sequence();
         let end = self.waiting.batches.last().map_or(first, Batch::end);
         self.append_waiting(end)?;
+        // The events are on disk, so give their memory back to the budget.
         self.waiting.reservations.clear();
         let Leftovers { bytes: last_bytes, events: last_events, reusable } = self.hand_to_readers();
         self.announce_sync(first..end);
@@ -256,6 +279,7 @@ impl Writer {
         if last_bytes < FULL_BATCH_BYTES {
             self.waiting.batches.push(Batch::recycle(reusable, last_bytes, last_events));
         }
+        // Start updating the key index in the background, if enough has been written since the last update.
         self.index_trigger.end_batch(&self.core);
         Ok(())
     }
@@ -268,7 +292,8 @@ impl Writer {
         let events = batches.last().map_or(0, |batch| batch.ends().len());
         let mut reusable = None;
         for batch in batches.drain(..) {
-            // The window may give a batch back, such as one that it has evicted.
+            // The window is the cache of recent batches that live consumers read. It may give a batch back,
+            // such as one that it has evicted.
             let freed =
                 if self.core.has_live_consumers() { self.core.window.push(batch) } else { Some(batch) };
             reusable = freed.or(reusable);
@@ -280,8 +305,11 @@ impl Writer {
     fn announce_sync(&mut self, events: Range<Sequence>) {
         let end = events.end;
         let since = self.waiting.since.take().expect("events are waiting");
+        // A "confirmer" is a consumer that replicates the events. With one, they are committed only later,
+        // and that wait is measured too.
         self.core.latencies.sync(events, since, self.core.has_confirmer());
-        // Release first, so that a publisher that sees the sync finds the room.
+        // Free the events' room in the queue first, so that a publisher that learns of the sync finds room
+        // for its next events.
         self.queue.release(end);
         self.core.sync_to(end);
     }
@@ -294,10 +322,12 @@ impl Writer {
         for batch in &waiting.batches {
             assert_eq!(batch.first(), journal.next_sequence(), "the queue has no gaps");
             for (sequence, event) in (batch.first()..).zip(batch.iter()) {
-                // A leader adds the timer before the write, because a failed write may still store the event.
+                // A timer is an event that is due at a later time. A leader registers it before the write,
+                // because a failed write may still store the event.
                 if !is_standby && Event::is_timer(event) {
                     core.timers.add(sequence, event);
                 }
+                // An event that is "joined" to the next one is stored together with it, or not at all.
                 append_event(journal, event, batch.is_joined(sequence), sequence + 1 == end)
                     .map_err(|error| error.to_string())?;
                 // A standby fires no timers, and only tracks which of the leader's are pending.
@@ -311,17 +341,20 @@ impl Writer {
         Ok(())
     }
 
-    /// Writes the events that a write-ahead log has committed, once they are due.
+    /// Waits until events that the write-ahead log has committed are due for the journal, and writes them.
+    /// Writes nothing if the deadline passes first, or if the stream has ended.
     fn write_committed(&mut self, unwritten: &Unwritten, deadline: Option<Instant>) -> Result<Taken, String> {
         let mut batches = Vec::new();
         let taken = unwritten.take_committed(&self.core, &mut batches, deadline);
         let Some(end) = batches.last().map(|batch| batch.end()) else { return Ok(taken) };
         self.append_committed(&batches, end)?;
+        // Keep the batches in the window, the cache that live consumers read.
         if self.core.has_live_consumers() {
             for batch in batches {
                 self.core.window.push(batch);
             }
         }
+        // Readers can get these events from the journal, so `unwritten` may forget them.
         unwritten.set_written(end);
         self.index_trigger.end_batch(&self.core);
         Ok(taken)
@@ -332,10 +365,12 @@ impl Writer {
     fn append_committed(&mut self, batches: &[Arc<Batch>], end: Sequence) -> Result<(), String> {
         let Self { journal, index_trigger, .. } = self;
         for batch in batches {
-            // A journal that failed may have stored a part of the first batch.
+            // If an earlier write of these batches has failed, the journal may already have some of their
+            // events. Skip those.
             let stored_count =
                 usize::try_from(journal.next_sequence() - batch.first()).expect("there is no gap");
             for (sequence, event) in (batch.first()..).zip(batch.iter()).skip(stored_count) {
+                // An event that is "joined" to the next one is stored together with it, or not at all.
                 append_event(journal, event, batch.is_joined(sequence), sequence + 1 == end)
                     .map_err(|error| error.to_string())?;
                 index_trigger.add(event);

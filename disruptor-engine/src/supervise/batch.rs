@@ -1,4 +1,11 @@
 //! Runs one batch of a supervisor: passes events to the task, and counts their outcomes.
+//!
+//! The supervisor *offers* each event to the task. The task may *pass* it on to downstream consumers, filter
+//! it out, *reject* it with a reason that is stored, *skip* it as not meant for this task, or *defer* it to
+//! the next batch. An event counts as *taken* unless it is skipped or deferred.
+//!
+//! `consumer.next` is the next event to read, and `handled.position` is the first event that isn't handled
+//! yet. Events below the position are read again only in a *replay*, which rebuilds the task's state.
 
 use std::time::Instant;
 
@@ -47,7 +54,8 @@ impl<T: Task> Supervisor<T> {
     /// Offers the task a batch of up to `max_events`, and finishes it. Returns false if there are no events.
     pub(super) fn handle_batch(&mut self, max_events: usize, now: Instant) -> Result<bool, Failure> {
         let begin = self.batch.begin;
-        // The events in `isolated` are retried one at a time.
+        // `isolated` holds the events that are suspected of a failure. Each gets a batch of its own, to find
+        // the one that fails.
         let max_events = if self.isolated.contains(&begin) { 1 } else { max_events };
         let mut tally = Tally { counts: self.handled.counts, withheld: 0, last_taken: begin };
         let cause = self.fill_batch(max_events, now, &mut tally)?;
@@ -84,8 +92,10 @@ impl<T: Task> Supervisor<T> {
                 // the error.
                 Err(_) if sequence > begin => break,
                 Err(ConsumeError::Gone { first, .. }) => return Ok(StopCause::Removed { first }),
+                // `wait` doesn't block. It makes a failure that is retried without limit.
                 Err(error) => return Err(wait(error)),
             };
+            // The status shows a running batch only once there is an event to handle.
             if sequence == begin {
                 self.progress.begin_batch(now);
             }
@@ -102,7 +112,7 @@ impl<T: Task> Supervisor<T> {
         Ok(StopCause::End)
     }
 
-    /// Offers an event to the task, or only counts it if it is withheld or dead. Returns true if the task
+    /// Offers an event to the task, or only counts it if the task must not see it. Returns true if the task
     /// defers the event.
     #[inline]
     fn offer_or_count(
@@ -114,7 +124,9 @@ impl<T: Task> Supervisor<T> {
         match found {
             Found::Event => return self.offer(sequence, tally),
             Found::Rejected => return self.offer_rejected(sequence, tally),
+            // The event is a timer, or an upstream consumer has withheld it.
             Found::Withheld => tally.counts.filtered += 1,
+            // This consumer has made the event a dead letter earlier.
             Found::Dead => tally.counts.dead += 1,
         }
         Ok(false)
@@ -124,8 +136,9 @@ impl<T: Task> Supervisor<T> {
     #[inline]
     fn batch_ends_after(&self, found: Found, max_events: usize) -> bool {
         if found == Found::Dead && self.batch.taken == 0 {
-            // Let the position move past the dead letter. Otherwise, when many consecutive events fail, each
-            // batch would reread all earlier dead letters.
+            // The event is a dead letter, and the task has taken nothing yet. End the batch, so that the
+            // position moves past the dead letter. Otherwise, when many consecutive events fail, each batch
+            // would reread all earlier dead letters.
             return true;
         }
         self.batch.taken >= max_events || self.task.is_full()
@@ -139,6 +152,8 @@ impl<T: Task> Supervisor<T> {
         let mut end = begin + MAX_READ_EVENTS;
         let end_of_replay = self.handled.position;
         let start_of_single_retries = self.isolated.start;
+        // A border matters only if it lies ahead. For example, without a replay, the batch begins at the
+        // position.
         for border in [end_of_replay, start_of_single_retries] {
             if border > begin {
                 end = end.min(border);
@@ -158,7 +173,8 @@ impl<T: Task> Supervisor<T> {
         }
         match taken {
             Taken::Passed => tally.counts.passed += 1,
-            // A skipped event wasn't meant for this task, so it doesn't count as withheld by the task.
+            // The stored counts include a skipped event among the filtered ones. But it wasn't meant for this
+            // task, so it isn't added to `withheld`.
             Taken::Skipped => tally.counts.filtered += 1,
             Taken::Filtered => {
                 tally.counts.filtered += 1;
@@ -168,6 +184,7 @@ impl<T: Task> Supervisor<T> {
             // may already have received it.
             Taken::Rejected(_) if is_replay => {}
             Taken::Rejected(reason) => {
+                // Store the rejection, so that downstream consumers don't get the event.
                 self.consumer.reject(reason).map_err(wait)?;
                 tally.count_rejected();
             }
@@ -176,9 +193,9 @@ impl<T: Task> Supervisor<T> {
         Ok(false)
     }
 
-    /// Like [`offer`](Self::offer), for an event that the task has already rejected, and that stays rejected.
-    /// A stateful task still replays the event, because handling it may have changed the state. Returns true
-    /// if the task defers the event.
+    /// Counts an event that the task has rejected earlier, and that is read again in a retry or a replay. The
+    /// event stays rejected. A stateful task still gets it as a replayed event, because handling it the first
+    /// time may have changed the state. Returns true if the task defers the event.
     #[inline]
     fn offer_rejected(&mut self, sequence: Sequence, tally: &mut Tally) -> Result<bool, Failure> {
         if self.has_state == Some(true) {
@@ -198,16 +215,19 @@ impl<T: Task> Supervisor<T> {
     fn finish_batch(&mut self, mut tally: Tally) -> Result<(), Failure> {
         let position = self.handled.position;
         let next = self.consumer.next;
+        // The task's `finish` may still reject or dead-letter events that the task has passed in this batch.
         for (sequence, outcome) in self.call_finish(tally.last_taken)? {
             // An event below the position is only replayed, and keeps its first outcome.
             if sequence >= position {
                 self.refuse_passed(sequence, outcome, &mut tally)?;
             }
         }
+        // The taken events count towards the next snapshot.
         self.snapshots.count(self.batch.taken);
         let is_replay = self.batch.begin < position;
         if is_replay {
-            // These events are counted already.
+            // These events were counted when they were first handled, so the tally is dropped. Only report
+            // how many events are left to replay.
             assert!(next <= position, "a batch of a replay has no new events");
             self.progress.set_replaying(position - next);
         } else {
@@ -251,17 +271,18 @@ impl<T: Task> Supervisor<T> {
         self.refuse(sequence, outcome)
     }
 
-    /// Moves the position past events that are finished. `withheld` is how many of them the task itself has
-    /// filtered out or rejected.
+    /// Moves the position past events that are finished, and resets the backoff, because the task has made
+    /// progress. `withheld` is how many of these events the task itself has filtered out or rejected.
     #[inline]
     pub(super) fn pass_to(&mut self, mark: Mark, withheld: u64) {
-        // Updated before the position, so that a reader that sees the position also sees these counters.
+        // Add the newly passed and withheld events to the status first, so that a thread that sees the new
+        // position also sees these counters.
         self.progress.add(mark.counts.passed - self.handled.counts.passed, withheld);
         self.advance(mark);
         self.retry.reset();
     }
 
-    /// Passes the most recently read event to the task.
+    /// Gives the most recently read event to the task, and returns what the task decides about it.
     #[inline]
     pub(super) fn take(&mut self, sequence: Sequence, is_replay: bool) -> Result<Taken, Failure> {
         let event = self.consumer.current().map_err(|error| Failure::Halt(error.to_string()))?;
@@ -269,7 +290,8 @@ impl<T: Task> Supervisor<T> {
         // Record which event to blame, in case the task fails now.
         self.batch.suspect = match self.batch.taken {
             0 => Suspect::Event(sequence),
-            // Earlier events of the batch may be the cause, so this one is first retried alone.
+            // Earlier events of the batch may be the cause. `Among` counts no attempt against this event, and
+            // has it retried in a batch of its own first.
             _ => Suspect::Among(sequence..sequence + 1),
         };
         let taken = self.task.take(event, is_replay)?;
@@ -277,8 +299,8 @@ impl<T: Task> Supervisor<T> {
         Ok(taken)
     }
 
-    /// Records that an event is rejected or dead-lettered. The event is counted later, when a batch moves
-    /// past it.
+    /// Stores that an event is rejected or dead-lettered. The counts that go with the position include the
+    /// event only later, when the position moves past it.
     pub(super) fn refuse(&mut self, sequence: Sequence, outcome: Outcome) -> Result<(), Failure> {
         // The consumer can refuse only its current event, so move it back to that event for a moment.
         let next = self.consumer.next;
@@ -286,6 +308,7 @@ impl<T: Task> Supervisor<T> {
         match outcome {
             Outcome::Dead(reason) => {
                 self.consumer.give_up(reason).map_err(wait)?;
+                // This counter is only for the status.
                 self.progress.count_dead();
             }
             Outcome::Rejected(reason) => self.consumer.reject(reason).map_err(wait)?,
@@ -295,8 +318,8 @@ impl<T: Task> Supervisor<T> {
         Ok(())
     }
 
-    /// Counts the events that retention has removed, and resumes at `first`. A stateful task can't skip
-    /// removed events.
+    /// Skips the events that retention has removed, counts them as expired, and resumes at `first`, the
+    /// oldest event that is left. Fails for a stateful task, whose state would lack the removed events.
     pub(super) fn expire(&mut self, first: Sequence) -> Result<(), Failure> {
         let wanted = self.consumer.next;
         if self.has_state == Some(true) {

@@ -27,7 +27,9 @@ pub struct Supervisor<T> {
     pub(super) stopper: Stopper,
     /// Whether the task has state, or `None` if the task has yet to be started.
     pub(super) has_state: Option<bool>,
+    /// The position in memory, with its counts.
     pub(super) handled: Mark,
+    /// The position and the counts that were last written to disk.
     pub(super) stored: Mark,
     pub(super) stored_at: Instant,
     pub(super) snapshots: Snapshots,
@@ -54,7 +56,11 @@ impl<T: Task> Supervisor<T> {
     /// # Panics
     /// Panics if the consumer has no name.
     pub fn new(task: T, mut consumer: Consumer, retry: Retry, progress: Arc<Progress>) -> Self {
+        // By default, reading an event marks the previous one as handled. Turn that off, because the
+        // supervisor moves and stores the position itself.
         consumer.confirm_by_hand();
+        // `named` is the stream's record of this consumer. It has the position, and counts how many events
+        // before the position were passed on, filtered out, and so on.
         let named = consumer.named.clone().expect("create the consumer with `Stream::named`");
         let (position, counts) = named.counts().expect("a consumer that reads has a position");
         Self {
@@ -78,7 +84,8 @@ impl<T: Task> Supervisor<T> {
         }
     }
 
-    /// Moves the position and its counts, and wakes everything that is waiting for the position.
+    /// Moves the position and its counts in memory, and wakes everything that is waiting for the position,
+    /// such as downstream consumers. This writes nothing to disk.
     #[inline]
     pub(super) fn advance(&mut self, to: Mark) {
         self.handled = to;

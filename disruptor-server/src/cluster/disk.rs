@@ -6,6 +6,10 @@
 //! | `NAME/declaration.json` | a [`Record`] as JSON |
 //! | `deleted.json` | the tombstones as JSON: `[["NAME", ID], …]` |
 //! | `NAME.aside-TIME/` | a replica whose name another pipeline has now; the server doesn't open it |
+//!
+//! The *list* is the cluster's shared list of replicated pipelines, and a `Listing` is one entry of it. A
+//! *tombstone* is the name and id of a deleted pipeline. Both JSON files are *sealed*: they end with a
+//! checksum.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;
@@ -73,19 +77,21 @@ impl Record {
         if definition["name"] == name { Some((name, record)) } else { None }
     }
 
-    /// Returns `None` if the file is missing or damaged.
+    /// Returns the record in this pipeline's directory, or `None` if the file is missing or damaged.
     pub(super) fn stored(directory: &Path) -> Option<Self> {
         serde_json::from_slice(&files::read_sealed(&directory.join(RECORD)).ok()?).ok()
     }
 
-    /// Returns the record that is stored in this directory. One that is missing, or has another id than the
-    /// replica, is rebuilt if the replica's other files allow that.
+    /// Returns the record of the replica in this directory. If the stored record is missing, or has another
+    /// pipeline id than the replica's stream, a new one is built from the replica's other files. Nothing is
+    /// written.
     fn read(directory: &Path) -> Option<Self> {
         let stored = Self::stored(directory);
         let definition = read_definition(directory).ok().filter(|definition| definition.is_replicated());
+        // `copy_id` reads the pipeline's id from the stream's `replica.json`.
         let id = copy_id(&directory.join(STREAM));
         let (Some(definition), Some(id)) = (definition, id) else {
-            // Rebuilding needs both.
+            // No record can be rebuilt without the definition and the id, so keep the stored one, if any.
             return stored;
         };
         match stored {
@@ -103,10 +109,12 @@ impl Record {
         Some(Self::new(listing))
     }
 
+    /// Stores the record durably in the pipeline's directory, and creates that directory if necessary.
     pub(super) fn write(&self, directory: &Path) -> io::Result<()> {
         let path = directory.join(RECORD);
         let contents = files::seal(&serde_json::to_vec_pretty(self)?);
-        // A starting server saves all its records in turn, and replacing each would delay their elections.
+        // Don't replace a file that is already right. A starting server saves all its records in turn, and
+        // replacing each would delay the pipelines' elections.
         if is_private_file_with(&path, &contents) {
             // An earlier attempt may have ended between renaming the file and syncing its name.
             return files::sync_parent(&path);
@@ -126,7 +134,8 @@ fn is_private_file_with(path: &Path, contents: &[u8]) -> bool {
     is_private && fs::read(path).is_ok_and(|stored| stored == contents)
 }
 
-/// Whether a replica may have events. It has none only if it has certainly never seen a leader.
+/// Whether a replica may have events. Returns false only if its `replica.json` shows that it has never seen a
+/// leader.
 fn may_have_events(directory: &Path) -> bool {
     let bytes = fs::read(directory.join(STREAM).join(POSITION_FILE)).unwrap_or_default();
     let is_on_raft = directory.join(STREAM).join(RAFT_DIRECTORY).exists();
@@ -141,16 +150,18 @@ fn may_have_events(directory: &Path) -> bool {
 
 /// Durably removes the files that mark a directory as a replica. The events are kept.
 pub(super) fn unmark(directory: &Path) -> io::Result<()> {
-    // The consumer that replicates the stream goes first. Without the other files, it would show a replica
-    // that has lost them, and retention would wait for it.
+    // The order matters, because a crash can stop this at any step. First remove the consumer that replicates
+    // the stream. If it were left behind alone, the stream would look like a replica that has lost its other
+    // files, and retention would wait for that consumer.
     ConsumerFiles::remove(&directory.join(STREAM), REPLICATE).map_err(io::Error::other)?;
-    // A position without a Raft log would look like damage, so the position goes next.
+    // Remove `replica.json` before Raft's log, because that file without a Raft log would look like damage.
+    // `if_there` ignores a file that is already gone.
     let position = directory.join(STREAM).join(POSITION_FILE);
     if_there(fs::remove_file(&position))?;
     if_there(fs::remove_dir_all(directory.join(STREAM).join(RAFT_DIRECTORY)))?;
     if_there(files::sync_parent(&position))?;
-    // If a power failure brought the record back, the pipeline would open as a replica, although it has
-    // accepted events as a local one.
+    // Remove the record last, and sync that too. If a power failure brought the record back, the pipeline
+    // would open as a replica, although it has accepted events as a local one.
     let record = directory.join(RECORD);
     if_there(fs::remove_file(&record))?;
     if_there(files::sync_parent(&record))
@@ -171,6 +182,7 @@ pub(super) struct Tombstones {
 }
 
 impl Tombstones {
+    /// Reads the tombstones in a data directory. A missing or damaged file gives an empty set.
     pub(super) fn read(data: &Path) -> io::Result<Self> {
         let path = data.join(TOMBSTONES);
         let parse =
@@ -194,6 +206,7 @@ impl Tombstones {
     /// deletion, so a failed write is simply retried by a later call.
     pub(super) fn add(&mut self, more: impl IntoIterator<Item = (String, u64)>) {
         self.all.extend(more);
+        // Tombstones are never removed, so comparing the counts is enough.
         let has_unsaved = self.saved < self.all.len();
         if has_unsaved && self.write().is_ok() {
             self.saved = self.all.len();

@@ -1,9 +1,11 @@
 //! Recognises the targets of publish requests, calls and queries without the router.
+//!
+//! A *target* is the path in an HTTP request line, with its query string. A name in it is *plain* if it has
+//! only ASCII letters, digits, `-` and `_`, and so needs no decoding. Other targets are left to the router.
 
 use crate::services::is_plain_name;
 
-/// Returns the pipeline name from the target of a publish request, or `None` if the target isn't in the plain
-/// format.
+/// Returns `NAME` if the target is `/api/v1/disruptor/NAME/events`, with a plain name and no query string.
 pub(super) fn find_pipeline(target: &str) -> Option<&str> {
     let name = target.strip_prefix("/api/v1/disruptor/")?.strip_suffix("/events")?;
     let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_');

@@ -22,7 +22,7 @@ pub(crate) fn is_replica(directory: &Path) -> bool {
     directory.join(RECORD).exists() || read_definition(directory).is_ok_and(|it| it.is_replicated())
 }
 
-/// Returns the pipeline whose directory was moved aside under this name.
+/// Returns `NAME` from the name `NAME.aside-TIME`, which a pipeline's directory gets when it is moved aside.
 pub(crate) fn moved_aside_from(name: &str) -> Option<&str> {
     name.split_once(".aside-").map(|(pipeline, _)| pipeline)
 }
@@ -52,7 +52,8 @@ impl Pipelines {
         self.cluster.set(cluster).expect("a server starts once");
     }
 
-    /// Returns the cluster to which the server belongs.
+    /// Returns the cluster to which the server belongs, or `None` if it has none or the cluster has been
+    /// dropped.
     pub(super) fn cluster(&self) -> Option<Arc<dyn Replicated>> {
         self.cluster.get().and_then(Weak::upgrade)
     }
@@ -82,8 +83,11 @@ impl Pipelines {
     /// can close the stream. Until the pipeline is hosted again, clients are asked to retry.
     pub(crate) fn release(&self, name: &str) {
         let removed = self.take_out(name);
+        // Requests for the pipeline get this problem until `host` clears it.
         self.fail(name, vec![Problem::new("another server is taking over the pipeline").help("try again")]);
         if let Some(hosted) = removed {
+            // Publishers are cached for later requests, and the cluster needs all handles of the stream
+            // dropped.
             hosted.drop_publishers();
             hosted.pipeline.stop_inputs();
             // Wait only for a limited time, so that a stuck stage can't block the handover.

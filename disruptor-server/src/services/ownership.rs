@@ -1,4 +1,7 @@
 //! Marks the pipelines that belong to a service in their definitions, and keeps other writers out of them.
+//!
+//! A service *owns* two pipelines: its log, `NAME`, and its outputs, `NAME-outputs`. The key `service` in
+//! their definitions names the owner. A `host` is one of the services that this program runs.
 
 use std::collections::BTreeMap;
 
@@ -11,6 +14,7 @@ pub(crate) fn write_protection(definition: &Definition) -> Option<Problem> {
     Some(protection(&definition.name, definition.service.as_ref()?))
 }
 
+/// Returns the error for an attempt to write to `pipeline`, which `service` owns.
 fn protection(pipeline: &str, service: &str) -> Problem {
     let part = if pipeline == service { "log" } else { "outputs" };
     Problem::new(format!("only the service `{service}` writes to `{pipeline}`, which holds its {part}"))
@@ -18,9 +22,11 @@ fn protection(pipeline: &str, service: &str) -> Problem {
 }
 
 impl Services {
-    /// Sets the key `service` of a user's definition to the service that owns the pipeline, if any. `stored`
-    /// is the owner in the pipeline's stored definition, and applies even if this program doesn't run that
-    /// service. Fails if the user has set the key to anything else.
+    /// Sets the key `service` of a user's definition to the service that owns the pipeline, if any. Fails if
+    /// the user has set the key to anything else. For a service's outputs, it also clears `consistency`.
+    ///
+    /// `stored` is the owner in the pipeline's stored definition. It applies even if this program doesn't run
+    /// that service.
     pub(crate) fn adopt(
         &self,
         mut definition: Definition,
@@ -40,9 +46,9 @@ impl Services {
         Ok(definition)
     }
 
-    /// Adds the pipelines of all services to a configuration's pipelines. Each log comes before its outputs,
-    /// because the log determines the first sequence of new outputs. In a cluster, a log's consistency
-    /// defaults to `quorum`.
+    /// Puts the pipelines of all services at the front of a configuration's pipelines, and keeps any settings
+    /// that the configuration has for them. Each log comes before its outputs, because the log determines the
+    /// first sequence of new outputs. In a cluster, a log's consistency defaults to `quorum`.
     pub(crate) fn add_pipelines(
         &self,
         pipelines: &mut Vec<Definition>,
@@ -55,6 +61,7 @@ impl Services {
                 if is_cluster && is_log(&definition) {
                     definition.consistency.get_or_insert(Consistency::Quorum);
                     if definition.is_replicated() {
+                        // The service then refuses calls for as long as its log is still local.
                         host.replica.set_needs_replication();
                     }
                 }
@@ -66,8 +73,9 @@ impl Services {
         Ok(())
     }
 
-    /// Refuses a channel between a local and a replicated service. Each server has its own copy of the local
-    /// one, so the replicated one would have several peers under one name.
+    /// Refuses a channel between a local and a replicated service. Each server has its own independent copy
+    /// of the local service, so the replicated service would exchange messages with several services under
+    /// one name.
     fn check_channels(&self, definitions: &[Definition]) -> Result<(), Problem> {
         let is_replicated = |name: &str| definitions.iter().any(|it| it.name == name && it.is_replicated());
         for host in self.all() {
@@ -85,7 +93,8 @@ impl Services {
     }
 
     /// Finds the parts of a definition that would write to a service's pipelines, or that a service can't
-    /// use. `targets` lists the pipelines that the definition's stages publish to, each with its location.
+    /// use. `targets` has the pipelines that the definition's stages publish to, each with the JSON pointer
+    /// of the setting that names it.
     pub(crate) fn problems(
         &self,
         definition: &Definition,
@@ -99,6 +108,7 @@ impl Services {
         }
         let name = &definition.name;
         let Some(service) = self.owning_service(definition) else { return problems };
+        // The pipeline belongs to a service, so no input may publish to it.
         if !definition.inputs.is_empty() {
             problems.push(protection(name, service).at("/inputs"));
         }

@@ -15,8 +15,9 @@ const TOKEN: &str = "token:";
 const USER: &str = "user:";
 const SERVICE: &str = "service:";
 
-/// The pattern of a caller's schema, and that in contracts from before there were channels.
+/// The regular expression in the JSON schema of a `Caller`.
 pub(crate) const PATTERN: &str = "^(token|user|service):";
+/// The same expression in contracts that were stored before services could send messages to each other.
 pub(crate) const PATTERN_WITHOUT_SERVICES: &str = "^(token|user):";
 
 /// The verified identity of a caller. It is displayed and serialized as `token:NAME`, `user:NAME` or
@@ -128,7 +129,8 @@ pub(crate) struct Identity {
     pub(crate) event: Option<SessionEvent>,
 }
 
-/// The identities of the slots in the ring. A slot has only an index, so it costs nothing until a stage asks.
+/// The identities of the slots in the ring. A slot holds only an index into this list, so the identity is
+/// read only if a stage asks for it.
 #[derive(Debug)]
 pub(crate) struct Identities {
     /// Each slot adds at most one identity, so no slot refers to one that is older than a whole ring.
@@ -139,6 +141,7 @@ pub(crate) struct Identities {
 
 #[derive(Debug, Default)]
 struct Recent {
+    /// The index of the oldest identity in `identities`. Indexes count all identities that were ever added.
     first: u64,
     identities: VecDeque<Identity>,
     is_closed: bool,
@@ -165,8 +168,8 @@ impl Identities {
         recent.first + recent.identities.len() as u64 - 1
     }
 
-    /// Reads the identity with this index. In a stage process, a slot can arrive before its identity has come
-    /// through the socket, so this may wait.
+    /// Reads the identity with this index. This may wait if the stage runs in a process of its own. That
+    /// process gets identities through a socket, so a slot can arrive before its identity.
     ///
     /// # Panics
     /// Panics if the identity will never arrive, so that no handler continues with a wrong caller.

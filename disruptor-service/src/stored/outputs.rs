@@ -3,6 +3,11 @@
 //! An output is identified by the sequence of its entry in the log, and by its index among that entry's
 //! outputs. The output's `causation` stores both numbers. A replay can therefore find the last output in the
 //! stream, and skip writing all outputs up to and including it.
+//!
+//! The two numbers together are the output's `Cause`, and `causation` is a field of the event's envelope. A
+//! new output is *staged*, which means buffered until the next `flush`, and has nothing to do with a
+//! pipeline's stages. The *tail* is the newest stored outputs, which a replay compares with the outputs that
+//! it produces.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
@@ -32,11 +37,13 @@ const COMPARED_OUTPUTS: Sequence = 16_384;
 
 /// The length that stands for "no key" in an encoded output.
 const NO_KEY: u32 = u32::MAX;
-/// The same for a private message. Its session takes the place of the key.
+/// In place of the key's length, marks a private message to a session. The session takes the place of the
+/// key.
 const PRIVATE: u32 = u32::MAX - 1;
-/// The same for a message to a service. The target's name, with its length, takes the place of the key.
+/// In place of the key's length, marks a message to a service. The target's name, with its length, takes the
+/// place of the key.
 const TO_SERVICE: u32 = u32::MAX - 2;
-/// The same for a change of the scheduled calls.
+/// In place of the key's length, marks a change of the scheduled calls.
 const SCHEDULE: u32 = u32::MAX - 3;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,6 +66,8 @@ pub(crate) struct Output<'a> {
 }
 
 impl<'a> Output<'a> {
+    /// Appends the sequence, the key's length, the payload's length, the key or other recipient, and the
+    /// payload.
     #[inline]
     pub(crate) fn encode(&self, into: &mut Vec<u8>) {
         into.extend(self.sequence.to_le_bytes());
@@ -138,12 +147,13 @@ impl Written {
         let first = stream.first_sequence().map_err(unavailable)?;
         match last_output_since(stream, first)? {
             Some(last) => Ok(Self::UpTo(last)),
-            // The stream holds no output. Sequences start at 0, so `first` is how many events came before.
+            // The stream holds no output from which to read a cause, so go by the number of outputs.
+            // Sequences start at 0, so `first` is how many came before the stream's first event.
             None => Ok(Self::Count(first.unsigned_abs())),
         }
     }
 
-    /// Returns true if the stream has all of these outputs.
+    /// Returns true if every output that `produced` counts has already been written to the stream.
     pub(crate) fn includes(self, produced: Produced) -> bool {
         match self {
             Self::UpTo(last) => produced.last <= last,
@@ -154,7 +164,8 @@ impl Written {
 
 /// Blocks until all events of the stream are committed. Fails if the stream is then unavailable.
 fn wait_until_committed(stream: &Stream) -> Result<(), Failure> {
-    // The call itself starts the sync, so its future isn't needed.
+    // Outputs may wait up to `LINGER` for their sync. Calling `flush` starts the sync at once, even if its
+    // future is dropped.
     drop(stream.flush());
     while stream.committed() < stream.next_sequence() {
         thread::sleep(Duration::from_millis(1));
@@ -278,11 +289,13 @@ impl OutputWriter {
         }
     }
 
-    /// Counts an output, and stages it. If the stream already has it, the two are compared instead. `time` is
-    /// the time of the output's entry, so that the output is the same on every replica.
+    /// Counts an output, and keeps it for the next `flush`. In a replay, the stream may already have the
+    /// output, and it is compared with the stored one instead. `time` is the time of the output's entry, so
+    /// that the output is the same on every replica.
     #[inline]
     pub(crate) fn add(&mut self, output: Output<'_>, key: Option<&str>, time: u64) {
         let Produced { count, last } = self.produced;
+        // The outputs of each entry are numbered from 0.
         let index = if last.sequence == output.sequence { last.index + 1 } else { 0 };
         self.produced = Produced { count: count + 1, last: Cause { sequence: output.sequence, index } };
         if self.written.includes(self.produced) {
@@ -303,6 +316,7 @@ impl OutputWriter {
             key_start..texts.len()
         });
 
+        // The causation is `input:SEQUENCE/INDEX`.
         let causation_start = texts.len();
         let mut digits = itoa::Buffer::new();
         texts.push_str(CAUSATION_PREFIX);
@@ -321,6 +335,7 @@ impl OutputWriter {
     #[inline]
     fn compare(&mut self, payload: &[u8]) {
         let cause = self.produced.last;
+        // Any earlier output that is still in `tail` wasn't produced by the replay, and is a mismatch too.
         self.note_missing_before(cause);
         let is_mismatch = match self.take_stored(cause) {
             Some(stored) => {
@@ -353,7 +368,9 @@ impl OutputWriter {
         }
     }
 
-    /// Returns the first entry below `next` whose outputs differ from the stored outputs.
+    /// Returns the first entry whose replayed outputs differ from the stored outputs. The replay must have
+    /// handled all entries below `next`, because their stored outputs that it hasn't produced count as
+    /// mismatches.
     pub(crate) fn first_mismatch(&mut self, next: Sequence) -> Option<Sequence> {
         self.note_missing_before(Cause::first_of(next));
         self.mismatches.first().copied()
@@ -361,12 +378,14 @@ impl OutputWriter {
 
     /// Removes the entries below this sequence from the mismatches, and returns them.
     pub(crate) fn forget_mismatches_before(&mut self, sequence: Sequence) -> BTreeSet<Sequence> {
+        // Stored outputs of these entries that the replay hasn't produced are mismatches too.
         self.note_missing_before(Cause::first_of(sequence));
         let later = self.mismatches.split_off(&sequence);
         std::mem::replace(&mut self.mismatches, later)
     }
 
-    /// Ignores all further outputs, because another run writes them.
+    /// Ignores all further outputs. This is for a run of the service that is kept only to finish its effects,
+    /// while another run writes the outputs.
     pub(crate) fn retire(&mut self) {
         // Every output now counts as written, so none is staged.
         self.written = Written::UpTo(Cause { sequence: Sequence::MAX, index: u32::MAX });
@@ -390,8 +409,8 @@ impl OutputWriter {
                 None => message,
             }
         });
-        // Publish only if the previous batch wasn't lost. After a gap, a replay would assume that every
-        // output before the last stored one had been written.
+        // Publishing fails if a failure of the journal has lost the previous batch. The stream must have no
+        // gap, because a replay assumes that every output before the last stored one has been written.
         let published = self.publisher.publish_batch_after(self.receipt.as_ref(), messages);
         self.receipt = Some(published.map_err(unavailable)?);
         self.texts.clear();

@@ -4,7 +4,8 @@ use disruptor_engine::fields::Fields;
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash64;
 
-/// A number alone doesn't name a place, because a restored sender uses its numbers again.
+/// A place between two messages of a channel. The number of earlier messages alone doesn't identify it,
+/// because a sender that was restored uses the same numbers again for other messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Position {
     /// The number of earlier messages.
@@ -16,8 +17,10 @@ pub(crate) struct Position {
 }
 
 impl Position {
-    /// Returns the position after one more message.
+    /// Returns the position after one more message. `input` is the message's bytes, and `time` is when the
+    /// sender logged the call that sent it.
     pub(crate) fn after(self, time: u64, input: &[u8]) -> Self {
+        // The previous hash and the time form the seed, so the new hash covers all messages so far.
         Self { next: self.next + 1, time, hash: XxHash64::oneshot(self.hash ^ time, input) }
     }
 
@@ -31,8 +34,8 @@ impl Position {
         Some(Self { next: fields.u64()?, time: fields.u64()?, hash: fields.u64()? })
     }
 
-    /// Encodes this position as the `causation` of the message that ends here: the message's number, and then
-    /// the position's time and hash.
+    /// Returns the text for the `causation` field of the message just before this position. It has that
+    /// message's number, and then the position's time and hash.
     pub(crate) fn to_causation(self) -> String {
         format!("message:{}/{:x}/{:x}", self.next - 1, self.time, self.hash)
     }

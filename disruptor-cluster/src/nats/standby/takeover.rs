@@ -1,4 +1,16 @@
 //! How a standby becomes the leader: by appending to the log, or by rebuilding the log from its replica.
+//!
+//! The *log* is the pipeline's log in JetStream, and consists of numbered *records*. A *stamp* is a record's
+//! headers. The `checkpoint` is the replication state that this replica keeps on its disk. The *host* is the
+//! application that uses the stream.
+//!
+//! A node *stands* for election in two steps. It *polls* the other replicas, and then *bids*: it appends a
+//! record that names it the leader of a new *term*. NATS accepts the bid only if no other record got there
+//! first. A replica is *detached* if the log doesn't continue its history, as after NATS has lost records.
+//! Its bid then *rebuilds* the log, which starts again from that replica's events.
+//!
+//! The *epoch* is a number that rises with each record that names a leader. The *generation* rises when an
+//! operator chooses a replica with `cluster resolve`, and outranks the epoch.
 
 use std::cmp::Ordering;
 use std::time::Duration;
@@ -59,6 +71,7 @@ impl Takeover {
     pub(super) fn new(checkpoint: &NatsCheckpoint, own_name: &str) -> Self {
         // Compare the node name too. A node that was started from a clone of the leader's disk has the same
         // instance id, but a different name.
+        // A node that was the leader before it restarted may take over again without waiting.
         let is_designated =
             checkpoint.is_leader() && checkpoint.leader.as_ref().is_some_and(|it| it.node == own_name);
         Self { is_designated, ..Self::waiting(None) }
@@ -80,7 +93,7 @@ impl Takeover {
     }
 
     /// Restarts the election timeout, because a leader is alive, and forgets the delays and failures of
-    /// earlier attempts to take over.
+    /// earlier attempts to take over. The last bid, whether it has won, and a designation are kept.
     pub(super) fn wait_for_leader(&mut self) {
         *self = Self { is_designated: self.is_designated, has_won: self.has_won, ..Self::waiting(self.bid) };
     }
@@ -103,9 +116,11 @@ impl Takeover {
 
     /// Notes that the log names `leader`, whose term `checkpoint` already has.
     fn note_leader(&mut self, leader: &Leader, checkpoint: &mut NatsCheckpoint, own_name: &str) {
-        // This node has won if the term is the one for which it has last stood.
+        // This node has won if the term is the one for which it has last stood. It learns that here if the
+        // response to its bid was lost.
         self.has_won = self.bid == Some(checkpoint.term_id());
         if self.has_won {
+            // This makes `checkpoint.is_leader()` true, even after a restart.
             checkpoint.won = checkpoint.term_id();
         }
         // The log may also name this node for a term that it won before a restart. Compare the name too,
@@ -169,6 +184,7 @@ impl Standby<'_> {
         if never_had_leader {
             return Duration::ZERO;
         }
+        // If this node is designated, the previous leader has handed over, or was this node before a restart.
         let is_leader_known_gone = self.takeover.is_designated || self.exited_leader().is_some();
         // A node that would rebuild the log still waits, so that the other replicas have time to start.
         let would_rebuild_log = self.is_detached;
@@ -220,6 +236,8 @@ impl Standby<'_> {
         }
         let is_rebuild = true;
         let poll = self.poll_replicas(is_rebuild).await?;
+        // The responses can't prevent the bid. They are needed to choose an epoch later than any that they
+        // know.
         self.bid(poll.forced_term(), poll.last_record.number).await
     }
 
@@ -252,7 +270,8 @@ impl Standby<'_> {
         is_blank && self.node.host.expects_events()
     }
 
-    /// Whether this node's host isn't ready, and another node may still take over instead.
+    /// Whether this node leaves the election to the other voters, because its own host isn't ready to serve.
+    /// It does so only for `NOT_READY_LEASES` leases after the leader's last heartbeat.
     fn waits_for_ready_node(&self) -> bool {
         let has_several_voters = self.copy.checkpoint.voters().len() > 1;
         has_several_voters
@@ -263,12 +282,14 @@ impl Standby<'_> {
     /// Whether the log seems to be lost, but this node hasn't looked a second time yet. The first response
     /// may have come from a NATS server that was still catching up.
     fn doubts_loss_of_log(&self) -> bool {
-        // A replica that needs a snapshot is detached even if the log is intact, so it shows no loss.
+        // A detached replica suggests that NATS has lost the log. The exception is a replica that needs a
+        // snapshot, which is detached even if the log is intact.
         let seems_lost = self.is_detached && !self.copy.checkpoint.needs_snapshot;
         seems_lost && !self.takeover.has_rechecked
     }
 
-    /// Whether this node may let the others stand for election first.
+    /// Whether this node may let the others stand for election first. It does so at most once after the
+    /// leader's last heartbeat, and never as the designated leader or in the stream's first election.
     fn may_give_way(&self) -> bool {
         let is_first_election = self.copy.checkpoint.leader.is_none();
         !self.takeover.is_designated && !self.takeover.has_given_way && !is_first_election
@@ -287,7 +308,8 @@ impl Standby<'_> {
         match obstacle {
             Obstacle::Ineligible => {
                 self.takeover.not_before = Instant::now() + RETRY_DELAY;
-                // Check whether NATS is down. If it is, that is the error to report.
+                // Have the standby ask NATS for the log's last record. If NATS is down, that fails, and is
+                // the error to report.
                 self.must_check_log = true;
             }
             Obstacle::LacksEvents => {
@@ -303,7 +325,8 @@ impl Standby<'_> {
         }
     }
 
-    /// Makes this replica read the log again, as if the log continued its history.
+    /// Takes a second look at a log that seems to be lost. The replica counts as attached again, so it reads
+    /// the log, and detaches once more if the loss is real.
     fn recheck_log(&mut self) {
         self.is_detached = false;
         self.must_check_log = true;
@@ -331,11 +354,13 @@ impl Standby<'_> {
         let last_record = if is_rebuild {
             self.read_last_record().await?
         } else {
+            // An ordinary bid must follow the last record that this replica has applied.
             LastRecord { number: self.copy.checkpoint.log, stamp: None }
         };
         let candidate = self.show_candidate(is_rebuild);
         let lease = self.node.lease();
-        // Wait longer if the candidate needs the votes of a majority, or of all voters.
+        // Wait longer if the candidate needs many votes: those of a majority with `quorum` consistency, or
+        // else those of all voters for a rebuild.
         let needs_many_votes = candidate.has_quorum() || is_rebuild;
         let timeout = if needs_many_votes { lease / 3 } else { lease / 15 };
         let responses = candidate.poll(&self.node.rpc, timeout).await;
@@ -350,6 +375,7 @@ impl Standby<'_> {
         if is_log_empty {
             return Ok(LastRecord { number, stamp: None });
         }
+        // `get_surely` asks the NATS server that leads the log, because the other servers may lag.
         let stamp = match self.log.get_surely(number).await? {
             Entry::Record(stored) => Some(stored.stamp),
             Entry::Next | Entry::Removed => None,
@@ -357,7 +383,8 @@ impl Standby<'_> {
         Ok(LastRecord { number, stamp })
     }
 
-    /// Publishes this replica's history to the other replicas, and returns the replica as a candidate.
+    /// Updates the response that this replica gives to the others' polls, and returns the replica as a
+    /// candidate.
     fn show_candidate(&mut self, is_rebuild: bool) -> Candidate {
         let is_attached = !is_rebuild;
         Candidate {
@@ -379,7 +406,9 @@ impl Standby<'_> {
         self.takeover.heard.elapsed() < self.node.lease() * PATIENT_LEASES
     }
 
-    /// Remembers a divergence that the responses report, and schedules a check of the log.
+    /// Remembers a divergence that the responses report, and schedules a check of the log. A divergence means
+    /// that replicas have acknowledged different events. It keeps this node from standing until an operator
+    /// resolves it.
     fn end_poll(&mut self, responses: &[Standing]) {
         for response in responses {
             let has_changed = self.copy.checkpoint.remember(response.divergence.as_ref());
@@ -400,10 +429,12 @@ impl Standby<'_> {
             return Decision::Withdraw { problem: None };
         }
         let problem = match verdict {
-            // Another replica goes first. That is a problem only while this one can't follow the log.
+            // Another replica goes first. That is reported as a problem only if this replica is detached, and
+            // so can't follow the log meanwhile.
             Verdict::Defer if self.is_detached => Some(Error::Log),
             Verdict::Defer => None,
-            // Whatever the votes are, a rebuild from this replica could lose acknowledged events.
+            // The log shows that events may have been acknowledged without this replica. Whatever the votes
+            // are, a rebuild from this replica could lose them.
             _ if has_missed_progress => Some(Error::Gap { next: self.copy.checkpoint.next }),
             Verdict::Missing(missing) => Some(Error::NoQuorum { pipeline: self.node.name.clone(), missing }),
             Verdict::Stand => return Decision::Bid,
@@ -419,8 +450,9 @@ impl Standby<'_> {
         poll.candidate.is_outrun(&poll.responses, stamp, is_unread)
     }
 
-    /// Whether the log's record with this `stamp` and this `number` comes after this replica's last record.
-    /// A record that this node has written itself doesn't count.
+    /// Whether this replica has yet to read the log's record with this `stamp` and this `number`. Records are
+    /// ordered by epoch first, and then by number. A record that this node has written itself never counts as
+    /// unread.
     fn is_unread(&self, stamp: &Stamp, number: u64) -> bool {
         let is_own_bid = stamp.term().is_some_and(|term| Some(term.id) == self.takeover.bid);
         if is_own_bid {
@@ -447,10 +479,14 @@ impl Standby<'_> {
     async fn bid(&mut self, term: Term, after: u64) -> Result<bool, Error> {
         // A designation lasts for only one bid.
         self.takeover.is_designated = false;
-        // No majority can have caught up with a term that is only beginning.
+        // With `quorum` consistency, a record's headers say up to where events are acknowledged (`promised`),
+        // and whether a majority has caught up with the term. No majority can have caught up with a term that
+        // is only beginning.
         let commit = self.copy.is_quorum.then(|| Commit { next: self.copy.promised(), has_majority: false });
         let record = self.leader_record(&term)?;
         tracing::debug!(pipeline = self.node.name, epoch = term.ballot.epoch, term.is_rebuild, "taking over");
+        // Remember the bid before sending it. If the response is lost, this node can still recognize its own
+        // record in the log.
         self.takeover.bid = Some(term.id);
         let message = Encoder::default().record(&record);
         let stamp = Stamp::new(&message, term.ballot.epoch, self.copy.checkpoint.checksum, Some(&term))
@@ -471,8 +507,9 @@ impl Standby<'_> {
     fn leader_record(&self, term: &Term) -> Result<Record, Error> {
         let settings = self.node.cluster.settings();
         let checkpoint = &self.copy.checkpoint;
-        // Unless the log is rebuilt, the term continues after the log's last event. It skips any events that
-        // retention has removed before they reached the log.
+        // `next` is the first sequence of the new term. After a rebuild, that is the end of this replica's
+        // events (`basis.end`). Otherwise the term continues after the log's last event, and skips any events
+        // that retention has removed before they reached the log.
         let next_to_log = checkpoint.next.max(self.copy.stream.first_sequence()?);
         Ok(Record::Leader(Leader {
             epoch: term.ballot.epoch,
@@ -486,7 +523,8 @@ impl Standby<'_> {
     /// Appends a bid directly after the record `after`. Returns false if another record got there first.
     async fn append_bid(&self, message: Bytes, stamp: &Stamp, after: u64) -> Result<bool, Error> {
         let pending = self.log.append(message, stamp, after).await?;
-        // If there is no response, reading the log will show whether this node leads.
+        // A timeout is an error, although the bid may have been stored. Reading the log later shows whether
+        // this node leads.
         let waited = tokio::time::timeout(RESPONSE_TIMEOUT, pending).await;
         let response = waited.map_err(|late| Error::nats("take over", late))?;
         match response {
@@ -500,11 +538,14 @@ impl Standby<'_> {
     /// `after`.
     fn begin_own_term(&mut self, term: &Term, after: u64, record: &Record, stamp: &Stamp) {
         let checkpoint = &mut *self.copy.checkpoint;
-        // Accept the term before `log` changes, because `accept` saves the old number for later elections.
-        // The old leader stays until `advance_past` replaces it.
+        // `accept` saves `checkpoint.log`, the number of the last applied record, by which later elections
+        // rank this replica. So call it before that number changes. It changes only the term here, and
+        // `advance_past` replaces the leader below.
         checkpoint.accept(checkpoint.leader.clone(), Some(term.clone()));
+        // In a rebuild, the replica hasn't read the log up to `after`, so jump there.
         checkpoint.log = after;
         checkpoint.won = term.id;
+        // Snapshots come from the leader, so the leader itself doesn't wait for one.
         checkpoint.needs_snapshot = false;
         checkpoint.advance_past(record, stamp);
         if term.is_rebuild {
@@ -531,7 +572,8 @@ impl PollResult {
         self.new_term(Ballot { generation: epoch, epoch }, Roster::default().with(&own.node, own.instance))
     }
 
-    /// Returns a term with a new id, which is based on the candidate's history.
+    /// Returns a term with a new id. The term records the candidate's history and last record as its basis.
+    /// It rebuilds the log if the candidate is detached.
     fn new_term(&self, ballot: Ballot, voters: Roster) -> Term {
         let own = &self.candidate.own;
         Term {

@@ -2,6 +2,10 @@
 //!
 //! This decides only *when* a replica stands. As long as no voter forgets, openraft elects no replica that
 //! lacks a committed entry. So a replica whose disk is in doubt never stands.
+//!
+//! To *stand* is to become a candidate. A *survey* asks the other replicas for their `Standing`: their vote,
+//! their log, and whether they lead. A disk is *in doubt* if it may be an outdated copy, which has forgotten
+//! votes or entries. A *history* is one Raft log of the group, from its founding on.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -36,8 +40,8 @@ impl Replica {
     /// Looks for a leader and follows it, whenever this replica doesn't lead. Runs for as long as the replica
     /// does.
     pub(crate) async fn keep_following(self: Arc<Self>, node: Arc<Node>) {
-        // When openraft starts, it renews the last leader's lease, and grants no votes until that ends. Only
-        // lease reads need that delay. We don't use them, so end the lease at once.
+        // When openraft starts, it renews the last leader's lease, and grants no votes until that lease ends.
+        // This protects reads that rely on the lease alone. No read here does, so end the lease at once.
         self.end_lease().await;
         loop {
             self.wait_until(|| self.leading().is_none()).await;
@@ -45,12 +49,14 @@ impl Replica {
         }
     }
 
-    /// Whether a leader has been elected since the replica had this vote.
+    /// Whether this replica leads, or has learned of an election's winner since its vote was `earlier`.
     fn has_leader_since(&self, earlier: Ballot) -> bool {
         if self.leading().is_some() {
             return true;
         }
         let vote = self.vote();
+        // A vote is won once a majority has granted it. `earlier` may be won too, by the leader that was
+        // lost.
         vote.is_won && vote != earlier
     }
 }
@@ -75,7 +81,9 @@ enum ReturningLeader {
 struct Search<'a> {
     node: &'a Node,
     replica: &'a Replica,
+    /// The delays between surveys.
     surveys: Backoff,
+    /// How long to wait for the result of an election, in addition to the time for its writes.
     elections: Backoff,
     /// Since when a majority could have elected a leader, and no candidate has got this replica's vote.
     since: Instant,
@@ -86,6 +94,8 @@ struct Search<'a> {
 }
 
 impl<'a> Search<'a> {
+    /// Begins a search. The longest delay between surveys is at least `idle_interval`, which grows with the
+    /// node's number of groups, to limit its wake-ups.
     fn new(node: &'a Node, replica: &'a Replica) -> Self {
         Self {
             node,
@@ -106,6 +116,7 @@ impl<'a> Search<'a> {
         // The first survey prompts the other replicas to look for a leader too.
         let mut is_first = true;
         loop {
+            // `await_news` must wake only for a change of the peers that this survey may have missed.
             self.peers.mark_unchanged();
             let vote = replica.vote();
             let asked_at = Instant::now();
@@ -114,6 +125,7 @@ impl<'a> Search<'a> {
             let own = replica.standing();
             let members = replica.members();
             if own.is_leader {
+                // A leader follows nobody. `None` clears the problem that the search has reported, if any.
                 return replica.set_following(Following::Nobody(None));
             }
             // The survey is outdated if the replica has voted meanwhile.
@@ -132,7 +144,8 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Carries out a step, except that it leaves standing and waiting to `stand_or_wait`.
+    /// Carries out the step that was chosen after a survey. `Stand` and `Wait` do nothing here, because
+    /// `stand_or_wait` carries them out.
     async fn take_step(
         &mut self,
         step: &Step<'_>,
@@ -146,22 +159,28 @@ impl<'a> Search<'a> {
             return StepResult::NoLeader { problem: Some(IN_DOUBT.to_owned()) };
         }
         match *step {
+            // `follow` returns only when that leader is gone or replaced. `false` means that the replica
+            // wasn't following it by then, for example because it never replied.
             Step::Follow(leader) => match Box::pin(replica.follow(leader)).await {
                 Ok(true) => StepResult::HadLeader,
                 Ok(false) => StepResult::NoLeader { problem: None },
                 Err(error) => StepResult::NoLeader { problem: Some(error.to_string()) },
             },
             Step::Forget => {
-                // This order ends the replica's run, so the search never continues.
+                // The replica must give up its log, because another history has replaced it. This order
+                // reopens the replica with an empty log and cancels this task, so the search never continues.
                 replica.order(SUPERSEDED);
                 std::future::pending().await
             }
             Step::Found => {
+                // No replica that responds has a log, so found the group if that is up to this replica. The
+                // next survey shows whether the group exists.
                 let founded = Box::pin(replica.found(self.node, own, others, self.since.elapsed())).await;
                 StepResult::NoLeader { problem: founded.err().map(|error| error.to_string()) }
             }
             Step::Stuck => {
-                // No leader can be elected now, so an election isn't becoming overdue.
+                // Too few voters respond, so no leader can be elected. Restart the time after which an
+                // election counts as overdue.
                 self.since = Instant::now();
                 StepResult::NoLeader { problem: Some(replica.describe_absence(members, others)) }
             }
@@ -172,11 +191,12 @@ impl<'a> Search<'a> {
     /// Stands for election if that is the step, and waits until the next survey is due.
     async fn stand_or_wait(&mut self, step: Step<'_>, own: &Standing, election_time: Duration) {
         let replica = self.replica;
-        // `Stuck` counts too: this replica reaches too few voters, but another one may need its vote.
+        // openraft grants no votes while the last leader's lease lasts, so end that lease if there is no
+        // leader. Do so even if this replica reaches too few voters (`Stuck`), because another candidate may
+        // need its vote.
         let has_found_no_leader = matches!(step, Step::Stand | Step::Wait | Step::Stuck);
-        // If the vote has changed since the survey, the lease may be that of a new leader.
+        // If the vote has changed since the survey, leave the lease alone. It may be that of a new leader.
         if has_found_no_leader && replica.vote() == own.vote {
-            // openraft grants no votes while the last leader's lease lasts.
             replica.end_lease().await;
         }
         let with_pre_vote = true;
@@ -202,7 +222,8 @@ impl<'a> Search<'a> {
         WRITES_PER_ELECTION * (slowest + self.round_trip)
     }
 
-    /// Returns the step that `decide` suggests, except that it waits if standing would disturb an election.
+    /// Returns the step that `decide` suggests. It replaces `Stand` with `Wait` while this replica's last
+    /// election may still be running, or while another replica is expected to resume its leadership.
     fn choose<'s>(
         &self,
         own: &Standing,
@@ -212,7 +233,8 @@ impl<'a> Search<'a> {
     ) -> Step<'s> {
         let Self { node, replica, .. } = *self;
         let returning = self.returning_leader(own);
-        // A returning leader stands even if it isn't the best candidate, as if the election were overdue.
+        // Normally only the best candidate stands. Once the election is overdue, this replica stands even if
+        // it isn't the best. A returning leader does so at once.
         let is_overdue = returning == ReturningLeader::ThisReplica
             || self.since.elapsed() >= node.endpoint.settings.lease + election_time;
         match decide(&replica.key, own, members, others, node.cluster_id(), is_overdue) {

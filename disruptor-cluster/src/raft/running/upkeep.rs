@@ -6,6 +6,9 @@
 //!
 //! The retention of events isn't decided here. The leader's stream saves it as a note, which is an entry like
 //! any other. Only a follower whose disk is too full for a checkpoint asks the leader where its events begin.
+//!
+//! The *log* is Raft's log of entries. A *checkpoint* syncs the stream's files, and records the last entry
+//! that they include. To *purge* is to remove old entries from the log.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -83,6 +86,8 @@ impl Replica {
     /// Compacts the log while it is busy, and suspends it while it is quiet. Runs for as long as the replica
     /// does.
     pub(crate) async fn keep_up(self: Arc<Self>, site: Arc<Site>, mut memory: Reservation) {
+        // A replica that takes a new id begins a new log, and leaves the old one on the disk. Assume that
+        // there are such logs until they have been removed once.
         let mut has_old_logs = true;
         loop {
             self.compact_until_quiet(&mut memory).await;
@@ -92,6 +97,8 @@ impl Replica {
             if removes_old_logs {
                 has_old_logs = false;
             }
+            // Resize the reservation to the entries that are still in memory, and sleep until the log is used
+            // again.
             self.machine.log.charge(&mut memory);
             self.machine.log.activity().upkeep.notified().await;
         }
@@ -104,8 +111,10 @@ impl Replica {
         let mut checkpoint_timer =
             CheckpointTimer { started_at: Instant::now(), total_bytes: machine.log.state().total_bytes };
         let mut quiet_timer = QuietTimer::start(0);
+        // The last entry that may be purged.
         let mut last_purgeable = machine.state().checkpointed;
         loop {
+            // Sleep until the next multiple of the interval, so that the node's groups share a wake-up.
             sleep_until(self.turns.next(TURN_INTERVAL)).await;
             let (total_bytes, wal_end) = {
                 let log = machine.log.state();
@@ -113,14 +122,16 @@ impl Replica {
             };
             quiet_timer.restart_if_written(wal_end);
 
-            // A new checkpoint would cover the entries up to `last_settled`.
+            // A new checkpoint would cover the entries up to `last_settled`. That is the last applied entry,
+            // unless a value that spans several entries has arrived only in part.
             let (last_settled, last_checkpointed) = {
                 let state = machine.state();
                 (state.settled().last, state.checkpointed)
             };
             if checkpoint_timer.is_due(total_bytes) {
                 checkpoint_timer = CheckpointTimer::start(total_bytes);
-                // Purge only up to the old checkpoint, so that the next leader's followers need no snapshot.
+                // Purge only up to the previous checkpoint. If this replica becomes the leader, it then still
+                // has entries for followers that lag a little, so they need no snapshot.
                 last_purgeable = last_checkpointed;
                 if last_settled != last_checkpointed {
                     self.store_checkpoint().await;
@@ -138,6 +149,8 @@ impl Replica {
         }
     }
 
+    /// Frees the log's thread, buffers and open files until its next write. With `removes_old_logs`, it also
+    /// deletes the logs that the replica wrote under its former ids.
     async fn suspend(&self, site: Arc<Site>, removes_old_logs: bool) {
         tracing::debug!(group = self.key.name, removes_old_logs, "suspending the quiet log");
         let id = self.id;
@@ -157,7 +170,8 @@ impl Replica {
         // The log keeps the entries, and a later turn tries again.
         let node = &self.endpoint.settings.node;
         tracing::warn!(node, group = self.key.name, %error, "cannot store a checkpoint");
-        // A follower with a full disk may never get the progress that lets its retention remove events.
+        // The disk may be full. A follower can then be unable to store the entry that would let its retention
+        // remove events. So ask the leader directly which events may go.
         self.release_what_leader_has_removed().await;
     }
 
@@ -165,6 +179,8 @@ impl Replica {
     /// nothing if no leader answers.
     async fn release_what_leader_has_removed(&self) {
         let Ok(leader) = self.leader() else { return };
+        // `origin` connects to the leader's replica. `history` is the id of the group's log, which the
+        // request must name.
         let ask_for_first = async {
             self.origin(leader.member.disk, self.history()).await?.first_sequence(&self.machine).await
         };
@@ -174,9 +190,11 @@ impl Replica {
         }
     }
 
-    /// Purges the entries below the index `end`. Entries that a present follower still lacks are kept, unless
-    /// the log takes too much memory (`is_large`).
+    /// Purges the entries below the index `end`. A leader keeps the entries that a follower still lacks, if
+    /// that follower is in contact with it. It purges those too if the log takes too much memory
+    /// (`is_large`).
     async fn purge(&self, mut end: u64, is_large: bool) {
+        // `matched` is empty unless this replica leads.
         for (follower, first_lacking) in self.matched() {
             if !is_large && self.watchers.borrow().get(&follower).is_some_and(|it| it.is_present()) {
                 end = end.min(first_lacking);

@@ -1,4 +1,6 @@
 //! The thread of an in-memory agent, which restarts the agent when it fails.
+//!
+//! A `Place` holds what outlives the agent's restarts, such as its settings, its status and its saved state.
 
 use std::sync::Arc;
 
@@ -10,7 +12,8 @@ use crate::agents::MessageType;
 use crate::agents::ring::AgentPoller;
 use crate::supervise::{AgentState, Failure, Retry, catch};
 
-/// Runs one agent until the engine stops. Each call of `feed` creates the agent anew, and feeds it messages.
+/// Runs one agent until the engine stops. Each call of `feed` creates the agent anew, and feeds it messages
+/// until it stops, fails or is told to reload.
 pub(crate) fn run<M: MessageType>(
     mut place: Place<M>,
     mut poller: AgentPoller<M>,
@@ -21,8 +24,10 @@ pub(crate) fn run<M: MessageType>(
     let mut retry = place.settings.retry();
     while !shared.stops() {
         let handled_before = progress.handled();
+        // `catch` turns both an error and a panic into `Err`.
         match catch(|| feed(&mut place, &mut poller)) {
             Ok(End::Stop) => break,
+            // `feed` has saved the agent's state in `place`, so the next call creates the agent from it.
             Ok(End::Reload) => {}
             Err(reason) => prepare_restart(&mut place, &mut retry, reason, handled_before),
         }
@@ -33,8 +38,8 @@ pub(crate) fn run<M: MessageType>(
     progress.set_state(AgentState::Stopped);
 }
 
-/// Reports a failure, and then either makes its message a dead letter or waits for the next attempt.
-/// `handled_before` is how many messages the agent had handled when the failed run began.
+/// Reports a failure of the agent. Then it either makes the failed message a dead letter, or waits until the
+/// next attempt is due. `handled_before` is how many messages the agent had handled when it was last created.
 fn prepare_restart<M: MessageType>(
     place: &mut Place<M>,
     retry: &mut Retry,
@@ -53,19 +58,24 @@ fn prepare_restart<M: MessageType>(
     } else {
         back_off(place, retry, &failure, handled_before);
     }
+    // This only updates the status. The caller creates the agent anew.
     place.shared.progress.restart();
 }
 
-/// Ends the failed attempt, and shows the failure in the agent's status.
+/// Ends the failed attempt, and shows the failure in the agent's status. The returned `Failure` says whether
+/// the message is at fault.
 fn report_failure<M: MessageType>(
     place: &mut Place<M>,
     failed_message: Option<Sequence>,
     reason: String,
 ) -> Failure {
+    // `output` publishes for the agent. It notes what this attempt has published, so that a retry doesn't
+    // publish it again. It also knows whether publishing failed through no fault of the message.
     let failure = place.output.fail(reason);
     let halts = false;
     place.shared.progress.fail(failure.reason().to_owned(), halts);
-    // If the agent handles urgent messages first, none of them may overtake the failed message.
+    // If the agent handles urgent messages first, none of them may overtake the failed message, because the
+    // agent remembers the attempts and outputs of only one message at a time.
     if let Some(overtaking) = &mut place.overtaking
         && let Some(message) = failed_message
     {
@@ -75,8 +85,11 @@ fn report_failure<M: MessageType>(
 }
 
 fn make_dead_letter<M: MessageType>(place: &mut Place<M>, message: Sequence, failure: &Failure) {
+    // Record the dead letter, so that downstream agents skip the message. The ring's size limits how long the
+    // record is kept.
     place.shared.give_up(message, place.ring);
-    // The poller will deliver the message again, so the next run must know that it is a dead letter.
+    // The poller will deliver the message again. The restarted agent must then not handle it, but only call
+    // the user's `on_dead_letter` hook.
     place.dead = Some((message, failure.reason().to_owned()));
 }
 

@@ -54,12 +54,15 @@ impl Cluster {
         let Some((_, gap)) = self.find_outputs_gap(service, near) else { return false };
         let lost = gap.events();
         let is_on_other_server = |sequence| !self.salvage_outputs(service, sequence).is_empty();
+        // A gap may have lost no outputs, as when only a segment's head is damaged. It then needs no other
+        // server.
         lost.is_empty() || (is_on_other_server(lost.start) && is_on_other_server(lost.end - 1))
     }
 
     /// Fetches the outputs that a gap has lost from other servers, and writes them into the files. Returns a
-    /// description of the repair for the operator. `near` is as in `can_fill_outputs`. The outputs must be
-    /// closed, and the caller holds the change lock.
+    /// description of the repair for the operator. `near` is the damaged file, or empty if that is unknown.
+    /// The outputs pipeline must be closed, and the caller must hold the lock that serializes changes to
+    /// pipelines.
     pub(super) fn fill_outputs(&self, service: &str, near: &Path) -> Result<String, BoxError> {
         self.pipelines.assert_changes_locked();
         let (salvage, gap) = self.find_outputs_gap(service, near).ok_or("the gap in its outputs has gone")?;
@@ -72,6 +75,7 @@ impl Cluster {
             if outputs.is_empty() {
                 return Err(format!("no other server has sent the output {next}").into());
             }
+            // The response may reach beyond the gap.
             let needed = lost.end.abs_diff(next) as usize;
             patch.append(&outputs.iter().take(needed).map(Vec::as_slice).collect::<Vec<_>>())?;
         }
@@ -84,8 +88,10 @@ impl Cluster {
         ))
     }
 
-    /// Returns some outputs from `from` on, from the first server that has any.
+    /// Asks the other voters of the service's log in turn for the outputs from `from` on. Returns the first
+    /// page of outputs that one of them sends, or an empty list if none can.
     fn salvage_outputs(&self, service: &str, from: Sequence) -> Vec<Vec<u8>> {
+        // The request names the log, so that a server whose outputs come from another log refuses.
         let Some(log) = self.log_id(service) else { return Vec::new() };
         let request = Request { service, log, from };
         let voters = self.details(service).map(|it| it.voters).unwrap_or_default();
@@ -111,11 +117,14 @@ impl Cluster {
     /// Reads a page of intact outputs from the files. Returns `None` if they can't be read, or must not be
     /// copied.
     fn read_stored_outputs(&self, Request { service, log, from }: &Request<'_>) -> Option<Vec<Vec<u8>>> {
-        // The name comes from another server, so it must be known before it becomes a path.
+        // The service's name comes from another server, so check that it is a service here before using it in
+        // a path. Both servers must also have the same log.
         if !self.has_service(service) || self.log_id(service) != Some(*log) {
             return None;
         }
         let stream = |name: &str| self.pipelines.stream_directory(name);
+        // Refuse outputs that weren't computed from this server's replica of that log, or are known to be
+        // wrong.
         if !may_be_copied(&stream(service), &stream(&outputs_name(service)), *log) {
             return None;
         }

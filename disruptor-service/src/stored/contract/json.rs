@@ -2,6 +2,12 @@
 //!
 //! This is stricter than JSON Schema's own rules, because a value that loads with another meaning is a break
 //! too. What it doesn't understand must stay the same.
+//!
+//! The *old* type has written the stored data, and the *new* type must read it. A *break* is a change that
+//! prevents this, and its *path*, such as `input.items[].price`, says where it is. Each schema is expanded
+//! into *forms*, one for each alternative: `Option<u8>` has a number and a null, and an enum has a form for
+//! each variant. Each old form is compared with its *counterpart*, the new form that is meant to read its
+//! data.
 
 use std::collections::{BTreeMap, HashSet};
 use std::ops::RangeInclusive;
@@ -50,7 +56,8 @@ impl Form {
         self.get(keyword).as_object().into_iter().flatten()
     }
 
-    /// Returns the JSON type, which is empty for any value.
+    /// Returns the JSON type, or an empty string if the form takes any value. An integer counts as a number,
+    /// so that an old integer can be compared with a new float, and the reverse.
     fn kind(&self) -> &str {
         match self.get("type").as_str().unwrap_or_default() {
             "integer" => "number",
@@ -90,7 +97,8 @@ impl Form {
         }
     }
 
-    /// Returns the schema of a map's values, if the map takes all keys that match this pattern.
+    /// Returns the schema of a map's values, if the map takes all keys that match this pattern. A map with
+    /// integer keys has the pattern `^\d+$`, or `^-?\d+$` if they are signed.
     fn values_for_keys(&self, pattern: &str) -> Option<&Value> {
         let own_patterns = self.get("patternProperties");
         // A map with signed integers as keys also takes unsigned ones.
@@ -117,7 +125,8 @@ impl Form {
         Self { variant: if names.is_empty() { None } else { Some(names.join(".")) }, ..self }
     }
 
-    /// Returns the range of the integers that the form holds exactly.
+    /// Returns the range of the integers that the form holds exactly: the limits of its `format`, such as
+    /// `uint8`, narrowed by its `minimum` and `maximum`.
     fn range(&self) -> RangeInclusive<f64> {
         let (low, high) = limits_of_format(self.get("format").as_str().unwrap_or_default());
         // A constant is both the minimum and the maximum.
@@ -149,13 +158,14 @@ impl Form {
         if fields.next().is_none() { Some(name.as_str()) } else { None }
     }
 
-    /// Returns the variant's name, unless it is the name of a field, as in an externally tagged enum.
+    /// Returns the variant's name if it is stored as a value, as in `{"type": "A"}` or `"A"`. Returns `None`
+    /// if the name is a field, as in `{"A": ...}`, or if the form isn't a named variant.
     fn name_from_tag(&self) -> Option<&str> {
         self.variant.as_deref().filter(|name| self.field(name).is_none())
     }
 
-    /// Returns `path` with the variant's name. The name of an externally tagged variant is left out, because
-    /// it gets into the path as the variant's only field.
+    /// Appends the variant's name to `path`, if the form is a named variant. For `{"A": ...}`, it appends
+    /// nothing, because the comparison of the fields appends `A`.
     fn extend_path(&self, path: &str) -> String {
         match self.name_from_tag() {
             Some(name) => format!("{path}.{name}"),
@@ -163,17 +173,19 @@ impl Form {
         }
     }
 
-    /// Returns true if the form has a null constant but another type, or the type null but another constant.
+    /// Returns true if no value can fit the form, because only one of its `const` and its `type` is null.
     fn disagrees_about_null(&self) -> bool {
         let Some(constant) = self.keywords.get("const") else { return false };
         let has_null_type = self.kind() == "null";
         constant.is_null() != has_null_type
     }
 
+    /// Returns true for the formats `int128` and `uint128`.
     fn has_128_bits(&self) -> bool {
         self.describe().ends_with("128")
     }
 
+    /// Names the form in a message: by its format, such as `uint8`, or else by its JSON type.
     fn describe(&self) -> &str {
         self.get("format").as_str().or(self.get("type").as_str()).unwrap_or("any value")
     }
@@ -181,6 +193,7 @@ impl Form {
 
 /// Returns the lowest and the highest integer that a `format` such as `uint8` or `double` holds exactly.
 fn limits_of_format(format: &str) -> (f64, f64) {
+    // `uint` and `int` without a number are `usize` and `isize`, which count as 64 bits.
     if let Some(bits) = format.strip_prefix("uint") {
         let bits: i32 = bits.parse().unwrap_or(64);
         return (0.0, 2_f64.powi(bits) - 1.0);
@@ -189,6 +202,7 @@ fn limits_of_format(format: &str) -> (f64, f64) {
         let bits: i32 = bits.parse().unwrap_or(64);
         return (-2_f64.powi(bits - 1), 2_f64.powi(bits - 1) - 1.0);
     }
+    // A float holds every integer that fits its significand, which has 24 or 53 bits.
     match format {
         "float" => (-2_f64.powi(24), 2_f64.powi(24)),
         "double" => (-2_f64.powi(53), 2_f64.powi(53)),
@@ -208,14 +222,17 @@ fn resolve<'a>(root: &'a Value, reference: &str) -> Option<&'a Value> {
     root.pointer(str::from_utf8(&pointer).ok()?)
 }
 
-/// Returns the forms of a schema, in the order in which serde tries them.
+/// Expands a schema's references and unions, and returns its forms in the order in which serde tries them.
+/// `root` is the whole schema, in which references are looked up. `depth` counts the references and unions
+/// that have led here.
 fn forms(root: &Value, schema: &Value, depth: usize) -> Vec<Form> {
     let Some(mut keywords) = own_keywords(schema, depth) else { return Vec::new() };
     let unions = take_unions(root, &mut keywords, depth);
     let mut forms = combinations(Form { keywords, variant: None }, &unions);
-    // An optional enum lists null among its types and among its values, so some combinations are impossible.
+    // Drop impossible combinations. An optional enum has the types "string" and "null", and values such as
+    // "A" and null. These also combine to a string that is null, and to a null that is "A".
     forms.retain(|form| !form.disagrees_about_null());
-    // A variant without fields is stored as its name.
+    // A variant without fields is stored as its name, so a constant string names the variant.
     for form in &mut forms {
         if form.variant.is_none() {
             form.variant = form.get("const").as_str().map(str::to_owned);
@@ -224,8 +241,8 @@ fn forms(root: &Value, schema: &Value, depth: usize) -> Vec<Form> {
     forms
 }
 
-/// Returns a schema's keywords without its definitions. Returns `None` if the schema allows no value, or is
-/// nested too deeply.
+/// Returns a schema's keywords, apart from `$defs`, which only holds the targets of references. Returns
+/// `None` if the schema allows no value, or is nested too deeply.
 fn own_keywords(schema: &Value, depth: usize) -> Option<Map<String, Value>> {
     let mut keywords = match schema {
         Value::Object(keywords) if depth < MAX_UNION_DEPTH => keywords.clone(),
@@ -261,6 +278,8 @@ fn take_unions(root: &Value, keywords: &mut Map<String, Value>, depth: usize) ->
     if let Some(values) = take_list(keywords, "enum") {
         unions.push(values.into_iter().map(|value| Form::with_keyword("const", value)).collect());
     }
+    // `anyOf` comes from an untagged enum or an `Option`, and `oneOf` from a tagged enum. So only the
+    // alternatives of `oneOf` are given names.
     if let Some(schemas) = take_list(keywords, "anyOf") {
         unions.push(schemas.iter().flat_map(forms_of).collect());
     }
@@ -271,6 +290,7 @@ fn take_unions(root: &Value, keywords: &mut Map<String, Value>, depth: usize) ->
         // A value must fit all of these schemas, so each is a union of its own.
         unions.extend(schemas.iter().map(forms_of));
     }
+    // A reference that can't be resolved stays among the keywords, and so must not change.
     if let Some(target) = keywords.get("$ref").and_then(|it| resolve(root, it.as_str()?)) {
         unions.push(forms_of(target));
         keywords.remove("$ref");
@@ -286,7 +306,8 @@ fn take_list(keywords: &mut Map<String, Value>, keyword: &str) -> Option<Vec<Val
     }
 }
 
-/// Names a variant that has no name yet after its tag, or else after its only field.
+/// Gives a name to a variant that has none yet. Both `{"type": "A"}` and `{"A": ...}` get the name `A`: the
+/// tag's value if there is a tag, or else the only field.
 fn name_variant(mut form: Form) -> Form {
     if form.variant.is_none() {
         form.variant = form.tag().or(form.only_field()).map(str::to_owned);
@@ -321,8 +342,10 @@ struct Buffered {
 
 impl Buffered {
     /// Returns the flags for the content of `form`, which is one of `olds`, and of its counterpart in `news`.
+    /// Once a flag is set, it stays set for everything nested inside.
     fn inside(self, form: &Form, olds: &[Form], news: &[Form]) -> Self {
-        // Serde buffers the content of an enum that is untagged, or whose tag is the value of a field.
+        // Serde buffers the content of an enum that is untagged, or whose tag is the value of a field. The
+        // counterpart has the same tag, so `has_tag_field` applies to both types.
         let has_tag_field = form.name_from_tag().is_some();
         Self {
             old: self.old || has_tag_field || is_untagged(olds),
@@ -343,7 +366,8 @@ struct Comparison<'a> {
     old_root: &'a Value,
     new_root: &'a Value,
     data: OldData,
-    /// The pairs that are being compared, which ends the recursion of a recursive type.
+    /// The pairs that are being compared, and the finished pairs that have references. They are skipped when
+    /// they occur again, which ends the recursion of a recursive type.
     open: HashSet<Pair>,
     breaks: Breaks,
 }
@@ -374,7 +398,8 @@ fn counterpart_by_order(old: &Form, earlier_olds: &[Form], news: &[Form]) -> Opt
 
 /// Finds a new form that isn't a named variant, and takes the old form's JSON type.
 fn plain_counterpart(old: &Form, news: &[Form]) -> Option<usize> {
-    // A string can replace a whole enum, but no other form can replace one variant.
+    // If the new type still has named variants, an old variant must be among them. A plain form may take its
+    // data only if the whole enum was replaced, for example by a `String`.
     let is_still_enum = news.iter().any(|new| new.variant.is_some());
     if old.variant.is_some() && is_still_enum {
         return None;
@@ -383,7 +408,7 @@ fn plain_counterpart(old: &Form, news: &[Form]) -> Option<usize> {
 }
 
 /// Returns true if serde could read the data of the form `old` as the form `new`, judging by their JSON
-/// types. Tags keep two tagged variants apart.
+/// types. Two named variants can't be confused, because serde chooses between them by their tags.
 fn could_take_data(new: &Form, old: &Form) -> bool {
     let are_both_tagged = new.variant.is_some() && old.variant.is_some();
     new.takes_kind_of(old) && !are_both_tagged
@@ -401,8 +426,8 @@ fn push_children(parent: Value, values: &mut Vec<Value>) {
     }
 }
 
-/// Returns true if these are the forms of an untagged enum. The null of an `Option` doesn't count as a
-/// variant.
+/// Returns true if these are the forms of an untagged enum: there are several, and at least one has no
+/// variant name. The null of an `Option` doesn't count.
 fn is_untagged(forms: &[Form]) -> bool {
     let values = || forms.iter().filter(|form| form.kind() != "null");
     values().count() > 1 && values().any(|form| form.variant.is_none())
@@ -504,10 +529,12 @@ impl Comparison<'_> {
         false
     }
 
-    /// Records where the new form takes fewer values than the old one.
+    /// Compares an old form with its counterpart, and records a break wherever the new form takes fewer
+    /// values.
     fn forms(&mut self, old: &Form, new: &Form, path: &str, buffered: Buffered) {
         self.other_keywords(old, new, path);
-        // The type null has only one value, so a constant doesn't narrow it.
+        // If the new form takes only one constant, the old form must have the same one. Null is exempt,
+        // because that type has only one value anyway.
         if let Some(constant) = new.keywords.get("const")
             && new.kind() != "null"
             && constant != old.get("const")
@@ -522,8 +549,9 @@ impl Comparison<'_> {
         }
     }
 
-    /// Checks the new form's keywords that aren't `UNDERSTOOD`. They must stay the same, with two exceptions:
-    /// `numbers` compares ranges, and the pattern of a `Caller` may be widened to allow services.
+    /// Records a break for each keyword of the new form that isn't `UNDERSTOOD`, and is new or has changed.
+    /// There are two exceptions. The range of a number may change, because `numbers` checks it. The pattern
+    /// of a `Caller` may change from the one without the prefix `service:` to the one with it.
     fn other_keywords(&mut self, old: &Form, new: &Form, path: &str) {
         for (keyword, value) in &new.keywords {
             if UNDERSTOOD.contains(&keyword.as_str()) || old.get(keyword) == value {
@@ -548,6 +576,8 @@ impl Comparison<'_> {
             self.refuse(path, changed(old, new));
             return;
         }
+        // Serde can't read 128 bits from the buffer that it uses for some enums. That is a break only if the
+        // old type didn't have the same problem.
         let was_unreadable = buffered.old && old.has_128_bits();
         let is_unreadable = buffered.new && new.has_128_bits();
         if is_unreadable && !was_unreadable {
@@ -557,6 +587,7 @@ impl Comparison<'_> {
 
     /// Compares the items of two arrays: each position of a tuple, and then the schema of all further items.
     fn arrays(&mut self, old: &Form, new: &Form, path: &str, buffered: Buffered) {
+        // Skip the positions that no old array can have, such as index 2 of a pair.
         let max_stored_items = old.get("maxItems").as_u64().unwrap_or(u64::MAX);
         let may_be_stored = |index: usize| (index as u64) < max_stored_items;
         let tuple_length = old.tuple_length().max(new.tuple_length());
@@ -570,11 +601,15 @@ impl Comparison<'_> {
         }
     }
 
-    /// Compares the fields of two structs, or the keys and values of two maps.
+    /// Compares the fields of two structs, or the keys and values of two maps. It first checks for two
+    /// changes that break the object as a whole.
     fn objects(&mut self, old: &Form, new: &Form, path: &str, buffered: Buffered) {
+        // The object has moved into an enum whose content serde buffers. That buffer can't produce integer
+        // keys.
         let becomes_buffered = buffered.new && !buffered.old;
         // The pattern for integer keys is `^\d+$`, or `^-?\d+$` if they are signed.
         let has_integer_keys = new.entries("patternProperties").any(|(key, _)| key.ends_with(r"\d+$"));
+        // Data that is stored as a client sent it may have fields that the old type ignored.
         let is_written_by_clients = self.data.is_raw;
         let old_ignores_unknown_fields = old.others().is_null();
         let may_have_unknown_fields = is_written_by_clients && old_ignores_unknown_fields;
@@ -595,6 +630,8 @@ impl Comparison<'_> {
             if new.requires(name) && !old.requires(name) {
                 self.refuse(&path, "is required, but stored data can lack it: add `#[serde(default)]`");
             } else if let Some(old_field) = old.field(name).or(old.map_values()) {
+                // The old data has this field, or is a map that may have it as a key. Any other field is new
+                // and optional, so it needs no check.
                 self.schemas(old_field, new_field, &path, buffered);
             }
         }
@@ -622,7 +659,8 @@ impl Comparison<'_> {
         }
     }
 
-    /// Checks that the new form takes the keys and the values of an old map.
+    /// Checks that the new form takes the keys and the values of an old map. `patternProperties` describes a
+    /// map whose keys have a pattern, such as integers, and `map_values` a map with any keys.
     fn map_entries(&mut self, old: &Form, new: &Form, path: &str, buffered: Buffered) {
         for (key_pattern, old_values) in old.entries("patternProperties") {
             self.values_of_maps(old_values, new.values_for_keys(key_pattern), path, buffered);
@@ -641,6 +679,7 @@ impl Comparison<'_> {
     }
 }
 
+/// Returns the reason for a break in which a value's type has changed, or has become narrower.
 fn changed(old: &Form, new: &Form) -> String {
     match (old.describe(), new.describe()) {
         (old, new) if old == new => format!("no longer takes every {old} that can be stored"),

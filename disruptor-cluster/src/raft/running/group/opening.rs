@@ -1,5 +1,13 @@
 //! Begins and ends a run: it repairs and opens the files, starts openraft and the replica's tasks, and gives
 //! the stream to the host. Whatever ends the run, the host releases the stream, and the files are closed.
+//!
+//! A *run* lasts from the opening of a replica's files to their closing. The *host* is the application that
+//! uses the stream. A *history* is one Raft log of the group, from its founding on, and a *seed* tells a
+//! replica to begin a new history alone.
+//!
+//! A `Repair` is a change that the previous run has asked for, such as a seed or an empty log. Damaged files
+//! are *healed* instead: `self.case` holds the damage until then, and `case.opens` says whether the stream
+//! can be opened in spite of it.
 
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -43,6 +51,8 @@ impl Group {
         if self.case.as_ref().is_some_and(|case| case.opens) {
             self.heal().await;
         }
+        // The run ends if the disk turns out to be a copy, and takes a new id. Subscribe before the files
+        // open, so that a change during the opening isn't missed.
         let disk = node.storage.identity.disk.subscribe();
         let store = self.open_files(repair).await?;
         self.report_unhealed_damage(&store);
@@ -58,7 +68,8 @@ impl Group {
     fn report_unhealed_damage(&self, store: &Store) {
         let Some(case) = &self.case else { return };
         let was_found_in_open_stream = case.opens;
-        // A file that a crash may have torn doesn't count, because the stream uses its second copy.
+        // Leave out a file that a crash may have torn. It is one of two copies, and the stream uses the
+        // other.
         if was_found_in_open_stream && !case.damage.may_be_torn {
             store.stream.report_damage(case.damage.clone());
         }
@@ -76,6 +87,7 @@ impl Group {
                 lock(&host).release();
             }
         };
+        // `unblock` runs blocking work on another thread. `close` calls `release` before it closes the files.
         self.node.storage.world.unblock(move || store.close(release)).await;
     }
 
@@ -89,8 +101,9 @@ impl Group {
             // Heal the damage for the next opening. This one fails even if the healing succeeds.
             self.heal().await;
         }
-        // A failed restart isn't tried again, because it would replace the stream a second time. If it is
-        // still needed, the next run finds that out from the leader.
+        // `Repair::Restart` moves the stream aside, and begins an empty one. It isn't tried again even if the
+        // opening has failed, because it would replace the stream a second time. If it is still needed, the
+        // next run finds that out from the leader.
         if opened.is_ok() || matches!(repair, Repair::Restart(_)) {
             *repair = Repair::Nothing;
         }
@@ -120,18 +133,22 @@ impl Group {
     ) -> io::Result<Run<'a>> {
         let has_begun_history = match repair {
             Repair::Seed(seed) => self.begin_history(store, seed).await?,
+            // The other repairs were applied as the files opened.
             Repair::Nothing | Repair::Forget(_) | Repair::Restart(_) => false,
         };
+        // Through this channel, the replica's tasks give orders to the run, such as to reopen the files.
         let (orders, received) = mpsc::unbounded_channel();
         let replica = Arc::new(self.start_raft(store, orders).await?);
         let mut run = Run::new(node, store, replica, received, disk);
-        // If an operator has asked to resolve the stream, the new history does that.
+        // With `cluster resolve`, an operator makes this replica's events the ones that count. A new history
+        // fulfils such a request, if there is one.
         run.has_resolved = has_begun_history;
         self.start_tasks(&mut run);
         Ok(run)
     }
 
-    /// Gives the stream to the host, unless the host has it already, or would see uncommitted events in it.
+    /// Gives the stream to the host, unless the host has it already. After a migration from NATS, the stream
+    /// may end with events that were never committed. It is then held back until the replica has a history.
     pub(super) async fn offer_stream(&mut self, run: &Run<'_>) {
         if self.host_has_stream || run.replica.may_have_uncommitted_events() {
             return;
@@ -145,6 +162,7 @@ impl Group {
     async fn run_to_end(&mut self, mut run: Run<'_>) -> io::Result<Next> {
         let raft = run.replica.raft.clone();
         let result = self.follow(&mut run).await;
+        // A replica is stalled if a write to its disk has been running for too long.
         let is_stalled = run.replica.is_stalled();
         drop(run);
         self.show_end_of_run(&result, is_stalled);
@@ -180,10 +198,14 @@ impl Group {
         Ok(true)
     }
 
+    /// Starts openraft on the open files, and returns the replica's state that its tasks share. The replica
+    /// sends its orders to the run, such as to reopen the files, through `orders`.
     async fn start_raft(&self, store: &Store, orders: mpsc::UnboundedSender<Order>) -> io::Result<Replica> {
         let Node { endpoint, turns, config, .. } = &*self.node;
         let machine = store.machine.clone();
         let log = machine.log.clone();
+        // While this replica leads, each follower keeps one call open to it. `watchers` tracks those
+        // followers.
         let watchers = Watchers::default();
         let network_orders = orders.clone();
         // If another history has replaced this replica's, order it to reopen. Sending fails only if the run
@@ -198,6 +220,7 @@ impl Group {
         );
         let raft = Box::pin(Raft::new(store.replica, Arc::clone(config), network, log, machine.clone()));
         let raft = raft.await.map_err(|error| io::Error::other(format!("replication has failed {error}")))?;
+        // The report says how fit the replica is to lead. Its journal is assumed to have room at first.
         let report = Report { replica: store.replica, has_room: true, ..Report::default() };
         Ok(Replica {
             endpoint: Arc::clone(endpoint),
@@ -223,14 +246,21 @@ impl Group {
         })
     }
 
+    /// Starts the replica's background tasks, which end with the run.
     fn start_tasks(&self, run: &mut Run<'_>) {
         let memory = run.store.stream.memory().empty(Use::Replication);
+        // Stores checkpoints and purges Raft's log. `memory` accounts for the log's entries.
         run.spawn(Arc::clone(&run.replica).keep_up(Arc::clone(&self.site), memory));
+        // Finds a leader and follows it, or stands for election.
         run.spawn(Arc::clone(&run.replica).keep_following(Arc::clone(&self.node)));
+        // While this follower lags, asks the other servers which replicas they have.
         run.spawn(Arc::clone(&run.replica).keep_surveying_while_behind());
+        // A partial replica was interrupted while it copied the leader's stream.
         if run.store.machine.state().is_partial {
             run.spawn(Arc::clone(&run.replica).finish_catch_up());
         }
+        // `REGISTRY` is the group of the list of pipelines. A rival is a node with another history. A
+        // pipeline's replica looks for rivals only while it leads.
         if self.key == Key::REGISTRY {
             run.spawn(Arc::clone(&run.replica).keep_looking_for_rivals());
         }
@@ -242,6 +272,7 @@ impl Group {
         match self.heal_with_retries(&case).await {
             Ok(description) => {
                 self.add_lines(description.map(Line::Repair).into_iter().collect());
+                // `None` clears the noted damage, so `opens` has no effect.
                 let opens = true;
                 self.note_damage(None, opens);
             }
@@ -252,8 +283,8 @@ impl Group {
         }
     }
 
-    /// Repairs the damage, and returns what was done, if anything was needed. It retries only for a
-    /// consumer's files, in a stream that opens in spite of the damage.
+    /// Repairs the damage, and returns what was done, if anything was needed. A failure is retried only if
+    /// the damage is in a consumer's files, and the stream opens in spite of it.
     async fn heal_with_retries(&self, case: &Case) -> io::Result<Option<String>> {
         let mut healed = self.healer().heal(case).await;
         let first_tried_at = Instant::now();
@@ -261,8 +292,9 @@ impl Group {
         if !is_consumer || !case.opens {
             return healed;
         }
-        // A copy of a consumer's files must cover the checkpoint that this replica wrote as it closed. The
-        // other replicas need a moment to write theirs.
+        // The repair copies the consumer's files from another replica. That copy must be at least as new as
+        // the checkpoint that this replica wrote as it closed, so give the others time for their next
+        // checkpoint.
         while healed.is_err() && first_tried_at.elapsed() < PEER_CHECKPOINT_TIME {
             tokio::time::sleep(PEER_CHECKPOINT_TIME / 10).await;
             healed = self.healer().heal(case).await;
