@@ -317,8 +317,8 @@ impl Named {
         self.finish_resend(hosted, &receipt, &[&self.scope, ALL_STAGES])
     }
 
-    /// Publishes the event again with other data, unless this dead letter has been resent already. Each dead
-    /// letter of the event can get its own data.
+    /// Publishes the event again with other data, unless this dead letter has been resent already. Each
+    /// stage's dead letter for the event can get its own data.
     fn resend_corrected(&self, hosted: &Hosted, data: &[u8]) -> Result<Published, ApiError> {
         let stream = hosted.pipeline.stream();
         if let Some(sequence) = self.earlier_resend(stream, self.own_settlement) {
@@ -326,8 +326,25 @@ impl Named {
             wait_for_notes(hosted)?;
             return Ok(duplicate_of(sequence));
         }
-        let receipt = self.publish_with(|letter| publish_corrected(stream, letter, data))?;
+        let line = to_json_line(data)?;
+        let receipt = self.publish_with(|letter| publish_corrected(stream, letter, &line))?;
+        // The id of a correction names only the stage and the event. So the original of a duplicate may be
+        // the correction of another dead letter.
+        if !receipt.is_new() && self.has_sibling()? {
+            ensure_same_correction(stream, receipt.wait()?, &line)?;
+        }
         self.finish_resend(hosted, &receipt, &[&self.scope])
+    }
+
+    /// Whether this dead letter's stage has also given up on the same event for another reason.
+    fn has_sibling(&self) -> Result<bool, ApiError> {
+        let mut is_found = false;
+        self.letters.read_while(0, |letter| {
+            let has_same_id = letter.consumer == self.stage && EventId::of(letter) == self.event;
+            is_found = has_same_id && scope(letter) != self.scope;
+            !is_found
+        })?;
+        Ok(is_found)
     }
 
     /// Reads the dead letter again, and passes it to `publish`.
@@ -489,16 +506,32 @@ fn publish_unchanged(stream: &Stream, letter: &DeadLetter<'_>, event: EventId) -
     Ok(stream.publisher().publish(letter.event.message().id(&id))?)
 }
 
-/// Publishes a dead letter's event again with other data, which must be JSON and is put on one line.
-fn publish_corrected(stream: &Stream, letter: &DeadLetter<'_>, data: &[u8]) -> Result<Receipt, ApiError> {
+/// Puts the data of a correction on one line. Fails if it isn't JSON.
+fn to_json_line(data: &[u8]) -> Result<Vec<u8>, ApiError> {
     if let Err(error) = serde_json::from_slice::<IgnoredAny>(data) {
         return Err(ApiError::bad_request(format!("the new data isn't JSON: {error}")));
     }
     // JSON strings can't contain raw line breaks, so any line break is just whitespace between tokens.
     let is_break = |byte: &u8| matches!(byte, b'\n' | b'\r');
-    let line: Vec<u8> = data.iter().map(|byte| if is_break(byte) { b' ' } else { *byte }).collect();
-    let message = letter.event.with_payload(&line).message().json();
+    Ok(data.iter().map(|byte| if is_break(byte) { b' ' } else { *byte }).collect())
+}
+
+/// Publishes a dead letter's event again with other data, which is one line of JSON.
+fn publish_corrected(stream: &Stream, letter: &DeadLetter<'_>, line: &[u8]) -> Result<Receipt, ApiError> {
+    let message = letter.event.with_payload(line).message().json();
     Ok(letter.send_again(message, &mut stream.publisher())?)
+}
+
+/// Fails with 409 unless the correction that was published with this sequence has `line` as its data.
+fn ensure_same_correction(stream: &Stream, sequence: Sequence, line: &[u8]) -> Result<(), ApiError> {
+    let mut consumer = stream.consumer(Start::At(sequence));
+    let earlier = consumer.try_next()?;
+    if earlier.is_some_and(|event| event.payload() == line) {
+        return Ok(());
+    }
+    let detail = format!("the stage's event was already resent with other data, as event {sequence}");
+    let help = "publish the data as a new event, and dismiss this dead letter";
+    Err(ApiError::new(StatusCode::CONFLICT, detail).help(help))
 }
 
 /// Retry a group's dead letter in that group alone

@@ -55,6 +55,36 @@ fn a_stage_that_is_added_again_and_fails_differently_opens_a_new_letter() {
 }
 
 #[test]
+fn a_second_correction_for_one_stage_and_event_is_refused_and_its_letter_stays_open() {
+    within("a second correction is refused", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let server = start(scratch.path());
+        let request = |method: &str, path: &str, body: &str| {
+            call(server.address(), &format!("{method} /api/v1/disruptor/orders{path}"), &[], body.as_bytes())
+        };
+        let open = || request("GET", "/dead", "").lines().len();
+        request("POST", "/events", "5").expect(200);
+        for (reason, letters) in [("first", 1), ("second", 2)] {
+            let stages = serde_json::json!({"check": {"filter": format!("error({reason:?})")}});
+            let definition = serde_json::json!({"name": "orders", "stages": stages});
+            request("PUT", "", &definition.to_string()).expect(200);
+            until("it gives up", || open() == letters);
+            request("PUT", "", r#"{"name": "orders"}"#).expect(200);
+        }
+        assert_eq!(request("POST", "/dead/0", "6").expect(200).json()["sequence"], 1);
+        let refused = request("POST", "/dead/1", "7").expect(409);
+        assert!(refused.text().contains("already resent with other data"), "{}", refused.text());
+        assert_eq!(open(), 1);
+
+        // The same data may be a retry of a request that ended before it had settled its letter.
+        assert_eq!(request("POST", "/dead/1", "6").expect(200).json()["duplicate"], true);
+        assert_eq!(open(), 0);
+        assert_eq!(request("GET", "/events?bare=true", "").lines(), [5, 6]);
+        server.stop(LONG).expect("nobody is busy");
+    });
+}
+
+#[test]
 fn a_letter_whose_resent_event_was_lost_can_be_resent_again() {
     within("a lost event is resent again", || {
         let scratch = tempfile::tempdir().expect("a directory");
