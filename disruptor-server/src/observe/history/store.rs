@@ -68,8 +68,9 @@ impl History {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(history),
             opened => opened?,
         };
-        for line in BufReader::new(file).lines() {
-            let Ok(line) = serde_json::from_str::<Line>(&line?) else { continue };
+        // Read bytes, because a damaged line may not be UTF-8.
+        for line in BufReader::new(file).split(b'\n') {
+            let Ok(line) = serde_json::from_slice::<Line>(&line?) else { continue };
             let track = Track {
                 hour: line.hour.read(HOUR_POINTS),
                 day: line.day.read(DAY_POINTS),
@@ -130,5 +131,18 @@ mod tests {
             assert!(before.published.iter().flatten().count() > 5, "{before:?}");
             assert_eq!(restored.pipeline("orders", span, None), before);
         }
+    }
+
+    #[test]
+    fn a_line_that_is_not_utf8_is_left_out() {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let path = scratch.path().join("history.json");
+        let mut history = History::default();
+        history.pipelines.entry("orders".to_owned()).or_default();
+        let mut file = b"\xff\n".to_vec();
+        file.extend(history.encode());
+        std::fs::write(&path, file).expect("written");
+        let restored = History::open(&path).expect("read");
+        assert!(restored.pipelines.contains_key("orders"));
     }
 }
