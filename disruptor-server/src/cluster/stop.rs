@@ -9,13 +9,15 @@ use std::time::Duration;
 use disruptor_api::Problem;
 use disruptor_cluster::replication::Replication;
 
-use super::Cluster;
+use super::{Cluster, State};
 use crate::pipelines::Refusal;
 use crate::util::lock;
 
 const LEFT: &str = "this server has left the cluster";
 const LEAVING: &str = "this server is leaving the cluster";
 const LEFT_HELP: &str = "ask another one, or restart this one to join again";
+const STOPPING: &str = "the server is stopping";
+const STOPPING_HELP: &str = "ask another one, or try again after this one has restarted";
 
 /// The pipelines whose replicas haven't ended as they were told to.
 #[derive(Default)]
@@ -34,9 +36,9 @@ impl Cluster {
 
     /// Fails once this server has begun to stop or to leave the cluster.
     pub(crate) fn ensure_running(&self) -> Result<(), Refusal> {
-        if lock(&self.state).is_stopping {
-            let problem = Problem::new(LEFT).help(LEFT_HELP);
-            return Err(Refusal::Later(problem));
+        let state = lock(&self.state);
+        if state.is_stopping {
+            return Err(Refusal::Later(why_not_running(&state)));
         }
         Ok(())
     }
@@ -159,5 +161,26 @@ impl Cluster {
             }
         }
         unfinished
+    }
+}
+
+/// Returns what clients are told once `state.is_stopping` is set, which both a stop and a leave do.
+fn why_not_running(state: &State) -> Problem {
+    if state.has_left {
+        return Problem::new(LEFT).help(LEFT_HELP);
+    }
+    Problem::new(STOPPING).help(STOPPING_HELP)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_server_that_has_left_says_so() {
+        let stopping = State { is_stopping: true, ..State::default() };
+        assert_eq!(why_not_running(&stopping).text, "the server is stopping");
+        let left = State { is_stopping: true, has_left: true, ..State::default() };
+        assert_eq!(why_not_running(&left).text, "this server has left the cluster");
     }
 }
