@@ -37,7 +37,8 @@ enum Host {
 impl Host {
     /// Parses a host name, which may begin with `*.`.
     fn read_name(text: &str) -> Option<Self> {
-        let name = text.to_ascii_lowercase();
+        // Normalize the name like the host in `Origin::new`, with which it is compared.
+        let name = text.trim_end_matches('.').to_ascii_lowercase();
         let is_name_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
         let is_valid = |domain: &str| !domain.is_empty() && domain.bytes().all(is_name_byte);
         if let Some(domain) = name.strip_prefix("*.") {
@@ -291,6 +292,17 @@ mod tests {
             "http://11.0.0.1/",
         ] {
             assert!(!allows(&some, url), "{url}");
+        }
+    }
+
+    #[test]
+    fn a_target_may_end_with_a_dot() {
+        let dotted = targets(&["hooks.example.com.", "*.example.org.:8443"]);
+        for url in ["http://hooks.example.com", "http://hooks.example.com.", "https://a.example.org:8443/"] {
+            assert!(allows(&dotted, url), "{url}");
+        }
+        for url in ["https://example.com/", "https://example.org:8443/", "https://a.example.org/"] {
+            assert!(!allows(&dotted, url), "{url}");
         }
     }
 
