@@ -253,12 +253,31 @@ fn read_info(socket: &TcpStream) -> io::Result<Info> {
     info.ok_or_else(|| io::Error::other("it doesn't speak the NATS protocol"))
 }
 
-/// Reads a line, with its line break. A line longer than `MAX_READ_BYTES` fails like a closed connection.
+/// Reads a line, with its line break. Fails if it is longer than `MAX_READ_BYTES`.
 fn read_line(reader: &mut impl BufRead) -> io::Result<String> {
     let mut line = Vec::new();
     reader.take(MAX_READ_BYTES as u64).read_until(b'\n', &mut line)?;
-    if !line.ends_with(b"\n") {
-        return Err(io::Error::new(ErrorKind::UnexpectedEof, "the server closed the connection"));
+    if line.ends_with(b"\n") {
+        return Ok(String::from_utf8_lossy(&line).into_owned());
     }
-    Ok(String::from_utf8_lossy(&line).into_owned())
+    if line.len() == MAX_READ_BYTES {
+        return Err(io::Error::other(format!("the server sent a line of more than {MAX_READ_BYTES} bytes")));
+    }
+    Err(io::Error::new(ErrorKind::UnexpectedEof, "the server closed the connection"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_line_over_the_limit_is_not_reported_as_a_closed_connection() {
+        let read = |text: &str| read_line(&mut text.as_bytes());
+        let longest = "x".repeat(MAX_READ_BYTES - 1) + "\n";
+        assert_eq!(read(&longest).expect("it fits").len(), MAX_READ_BYTES);
+        let too_long = read(&format!("x{longest}")).expect_err("it is too long");
+        assert_eq!(too_long.to_string(), "the server sent a line of more than 1048576 bytes");
+        let cut = read("PON").expect_err("it has no end");
+        assert_eq!(cut.to_string(), "the server closed the connection");
+    }
 }
