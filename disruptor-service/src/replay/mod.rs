@@ -28,7 +28,7 @@ use crate::base::sync::lock;
 use crate::handler::state::State;
 use crate::recovery::{Survey, judge, survey};
 use crate::ring::plan::Plan;
-use crate::run::checks::{effect_beyond, is_handled_in_log};
+use crate::run::checks::{check_forced_skip, effect_beyond, is_handled_in_log};
 use crate::run::shared::Shared;
 use crate::snapshot::{Snapshot, WorkerState};
 use crate::stages::machine::{Machine, show, show_all};
@@ -206,7 +206,8 @@ impl<D: Declaration> Replay<D> {
     /// Returns the state after the entry with this sequence.
     ///
     /// # Errors
-    /// Returns a [`Failure`] if the log doesn't have that sequence, or if a stage fails before it.
+    /// Returns a [`Failure`] if the log doesn't have that sequence, if a stage fails before it, or if the
+    /// builder's settings don't fit the stored data.
     pub fn state_at(&self, sequence: Sequence) -> Result<StateAt<D>, Failure> {
         let stored = self.open()?;
         let start = self.nearest_start(&stored, sequence)?;
@@ -276,14 +277,27 @@ impl<D: Declaration> Replay<D> {
         // itself, which a replay doesn't do.
         let as_unreadable =
             |it: Failure| if it.kind == FailureKind::Storage { unreadable(it.reason) } else { it };
-        let mut decisions = Decisions::load(&log).map_err(as_unreadable)?;
-        for sequence in &config.forced_skips {
-            decisions.force_skip(*sequence);
-        }
+        let decisions = Decisions::load(&log).map_err(as_unreadable)?;
         // A replay writes no outputs, so the survey needn't know which ones are stored.
         let written_outputs = None;
         let survey = survey(&log, &lock(&self.shared.recipe), config, &decisions, written_outputs);
-        Ok(Stored { survey: survey.map_err(as_unreadable)?, log, decisions })
+        let mut stored = Stored { survey: survey.map_err(as_unreadable)?, log, decisions };
+        self.force_skips(&mut stored).map_err(as_unreadable)?;
+        Ok(stored)
+    }
+
+    /// Records the skips that were configured with `force_skip` in `stored`, in memory only. Fails for a skip
+    /// that a real start would refuse.
+    fn force_skips(&self, stored: &mut Stored) -> Result<(), Failure> {
+        for &sequence in &self.shared.config.forced_skips {
+            // The stages may have gone past a recorded skip, so the check would take its input for handled.
+            if stored.decisions.skipped_inputs().contains(&sequence) {
+                continue;
+            }
+            check_forced_skip(sequence, stored.survey.log.end, || self.is_surely_handled(stored, sequence))?;
+            stored.decisions.force_skip(sequence);
+        }
+        Ok(())
     }
 
     /// Returns true if an earlier run may have handled this entry. Unlike `is_surely_handled`, it also

@@ -94,9 +94,26 @@ pub(crate) fn skip_obstacle<D: Declaration>(
     Ok(None)
 }
 
+/// Fails unless a new skip of this sequence may be forced. A skip is permanent, so it is refused if the
+/// stored data shows that the input was handled. The caller supplies that answer as `was_handled`, because a
+/// start reads open streams, and a replay only their files.
+pub(crate) fn check_forced_skip(
+    sequence: Sequence,
+    log_end: Sequence,
+    was_handled: impl FnOnce() -> Result<bool, Failure>,
+) -> Result<(), Failure> {
+    let refuse = |reason| Err(Failure::new(FailureKind::Settings, reason).at(sequence));
+    if !(0..log_end).contains(&sequence) {
+        return refuse("`force_skip` names a sequence that isn't in the log");
+    }
+    if was_handled()? {
+        return refuse("`force_skip` names an input that the stages have already handled");
+    }
+    Ok(())
+}
+
 /// Adds the skips that were configured with `force_skip` to `decisions`, and saves them. These inputs are
-/// skipped without being tried first, for example because they crash the process. A skip is permanent, so it
-/// is refused if the stored data shows that the input was handled.
+/// skipped without being tried first, for example because they crash the process.
 pub(super) fn force_skips<D: Declaration>(
     shared: &Shared<D>,
     streams: &Streams,
@@ -107,13 +124,7 @@ pub(super) fn force_skips<D: Declaration>(
         if decisions.skipped_inputs().contains(&sequence) {
             continue;
         }
-        let refuse = |reason| Err(Failure::new(FailureKind::Settings, reason).at(sequence));
-        if !(0..log.next_sequence()).contains(&sequence) {
-            return refuse("`force_skip` names a sequence that isn't in the log");
-        }
-        if is_handled(shared, streams, sequence)? {
-            return refuse("`force_skip` names an input that the stages have already handled");
-        }
+        check_forced_skip(sequence, log.next_sequence(), || is_handled(shared, streams, sequence))?;
         decisions.force_skip(sequence);
         decisions.save(log)?;
         // The decisions are saved as a note of the log. This flag makes a leader wait until the standbys have

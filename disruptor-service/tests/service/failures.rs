@@ -77,6 +77,20 @@ fn a_forced_skip_needs_no_failure_but_never_applies_to_a_handled_or_future_call(
 }
 
 #[test]
+fn a_replay_refuses_the_same_forced_skips_as_a_start() {
+    let scratch = poisoned();
+    let verify = |sequence| bank().force_skip(sequence).replay(&scratch).verify();
+    for wrong in [0, 1_000] {
+        let of_start = refused(bank().force_skip(wrong).start(&scratch));
+        let of_replay = verify(wrong).expect_err("it wouldn't start");
+        assert_eq!((of_replay.kind, of_replay.reason), (of_start.kind, of_start.reason));
+    }
+    assert!(verify(1).expect("replayed").starts);
+    bank().force_skip(1).start(&scratch).expect("recovered").stop().expect("no failure");
+    assert!(verify(1).expect("replayed").starts, "a recorded skip isn't checked again");
+}
+
+#[test]
 fn a_leader_starts_no_run_with_a_forced_skip_before_that_is_replicated() {
     let scratch = poisoned();
     let [log, outputs] =
