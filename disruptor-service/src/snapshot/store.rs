@@ -49,7 +49,12 @@ fn last_move_of_states(log: &Stream) -> Result<Sequence, Failure> {
 /// # Errors
 /// Fails like [`first_output`].
 pub fn first_output_for(log: &Stream, needed: Sequence) -> Result<Sequence, Failure> {
+    let moved_at = last_move_of_states(log)?;
     for snapshot in candidates(log)? {
+        // A replay from before a reshard's move of the states wouldn't lead to the current states.
+        if snapshot.age.next < moved_at {
+            break;
+        }
         let next_output = snapshot.produced.count as Sequence;
         if next_output <= needed {
             return Ok(next_output);

@@ -5,7 +5,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use disruptor_service::{
-    Builder, Context, Declaration, Error, Keeps, Service, To, Workers, disruptor, state_as_binary,
+    Builder, Context, Declaration, Error, Keeps, Service, To, Workers, disruptor, first_output_for,
+    state_as_binary,
 };
 use serde::{Deserialize, Serialize};
 use testkit::LONG;
@@ -340,6 +341,32 @@ fn a_resharded_service_survives_the_loss_of_its_outputs_and_a_damaged_manifest()
     *bytes.last_mut().expect("not empty") ^= 1;
     std::fs::write(path, bytes).expect("written");
     order_all(&*wide.start(Settings::default(), scratch.path()), 0);
+}
+
+#[test]
+fn new_outputs_do_not_begin_at_an_older_snapshot_from_before_a_reshard() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let [slim, wide] = [Shape::Slim, Shape::Wide].map(|shape| Build { shape, ..Build::FIRST });
+    let shop = slim.start(Settings::default(), scratch.path());
+    order_all(&*shop, 0);
+    shop.snapshot();
+    order_all(&*shop, 0);
+    shop.end(true);
+    // Each order has one output, so these are the numbers of outputs before the two snapshots.
+    let (older, newest) = (CUSTOMERS as i64, 2 * CUSTOMERS as i64);
+    let open_log = || options().open(scratch.path().join("log")).expect("opened");
+    let log = open_log();
+    assert_eq!(first_output_for(&log, older), Ok(older));
+    let notes = ["snapshot-0", "snapshot-1"].map(|name| (name, log.note(name).expect("readable")));
+    drop(log);
+
+    wide.start(Settings { since: Some(slim), ignores_snapshots: false }, scratch.path()).end(false);
+    // Put the old snapshots back, as if the new build had crashed before it wrote its first one.
+    let log = open_log();
+    for (name, bytes) in notes {
+        log.save_note(name, &bytes.expect("a snapshot")).expect("saved");
+    }
+    assert_eq!(first_output_for(&log, older), Ok(newest));
 }
 
 #[test]
