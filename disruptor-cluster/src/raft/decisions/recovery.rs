@@ -72,6 +72,24 @@ pub(crate) fn longer_of_unknown_generation<'a>(all: &'a [Standing], best: &Stand
     all.iter().find(|it| is_left_out(it) && it.end > best.end)
 }
 
+/// Returns the generation of a history that must replace all earlier ones, also those of absent servers.
+///
+/// That is usually the one after the latest that any of `all` knows. But a replica forgets its generation
+/// with its checkpoint. If an absent server still had that generation and came back, it would replace the new
+/// history. So the clock then gives the generation: `unix_micros` exceeds any count of recoveries, and the
+/// clock at any earlier recovery. The clock isn't always used, because two recoveries on both sides of a
+/// partition should begin the same generation, so that an operator gets to choose between them.
+pub(crate) fn next_generation(all: &[Standing], unix_micros: u64) -> u64 {
+    let Some(latest) = all.iter().filter_map(Standing::generation).max() else {
+        return unix_micros.max(1);
+    };
+    let has_forgotten = |it: &Standing| it.generation().is_none() && it.end > 0;
+    if all.iter().any(has_forgotten) {
+        return unix_micros.max(latest + 1);
+    }
+    latest + 1
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -120,5 +138,21 @@ mod tests {
         assert_eq!([choose(0, 10), choose(1, 10)], [(1, None); 2]);
         assert_eq!(choose(0, 50), (2, None));
         assert_eq!(choose(1, 50), (1, Some(2)));
+    }
+
+    #[test]
+    fn the_clock_gives_the_next_generation_only_if_a_generation_may_be_forgotten() {
+        let now = 1_000;
+        let intact =
+            |generation| Standing { history: Some(History::begin(1, generation)), ..Standing::default() };
+        let forgetful = || Standing { end: 10, ..Standing::default() };
+        let empty = Standing::default;
+        assert_eq!(next_generation(&[intact(2), intact(1), empty()], now), 3);
+        assert_eq!(next_generation(&[forgetful()], now), now);
+        assert_eq!(next_generation(&[empty()], now), now);
+        assert_eq!(next_generation(&[intact(2), forgetful()], now), now);
+        // A clock that is behind never lowers the generation.
+        assert_eq!(next_generation(&[intact(2_000), forgetful()], now), 2_001);
+        assert_eq!(next_generation(&[forgetful()], 0), 1);
     }
 }

@@ -476,6 +476,41 @@ fn a_recovery_continues_from_the_survivor_with_all_events_although_its_checkpoin
 }
 
 #[test]
+fn a_lost_server_does_not_undo_a_recovery_from_a_survivor_that_has_forgotten_earlier_recoveries() {
+    simulate(0..1, async |servers| {
+        for _ in 0..2 {
+            let lost = ["b", "c"].map(|name| (name, servers.crash(name)));
+            servers.running["a"].node.recover(None).await.expect("recovered");
+            for (name, image) in lost {
+                servers.start(name, &PEERS, image);
+            }
+            servers.heal().await;
+        }
+        servers.rest(Duration::from_secs(2)).await;
+        let comeback = servers.crash("b");
+        servers.crash("c");
+        let damaged = servers.crash("a");
+        damaged.damage(LIST_CHECKPOINT);
+        damaged.damage("orders/raft/checkpoint");
+        // The survivor has forgotten its terms too, so it may lead in one that has had a leader.
+        servers.is_split = true;
+        servers.start("a", &PEERS, damaged);
+        servers.rest(Duration::from_secs(2)).await;
+        servers.running["a"].node.recover(None).await.expect("recovered");
+        servers.work(Duration::from_secs(1)).await;
+        let history =
+            |servers: &Servers| servers.running["a"].node.replica(&key()).expect("it is open").history();
+        let recovered = history(servers);
+
+        servers.start("b", &PEERS, comeback);
+        let disk = servers.empty_disk();
+        servers.start("c", &PEERS, disk);
+        servers.heal().await;
+        assert_eq!(history(servers), recovered);
+    });
+}
+
+#[test]
 fn a_recovery_does_not_pass_over_a_survivor_that_has_not_started_its_replica() {
     simulate(0..1, async |servers| {
         let lost = servers.leader().expect("a server leads");
