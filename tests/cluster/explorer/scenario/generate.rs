@@ -96,7 +96,7 @@ const ACTIONS: &[Kind] = &[
     kind(3, Needs::Cluster, &["recover {one},{one} {||--damaged|--resolve} {|--comeback}"]),
     kind(1, Needs::Cluster, &["rotate-secret"]),
     kind(20, Needs::Nats, &["wipe-nats {nats|nats|x|y}"]),
-    kind(20, Needs::Nats, &["migrate {one} {|--deposed} {||--restart|--halfway|--lost}"]),
+    kind(20, Needs::Nats, &["migrate {one} {migration}"]),
     kind(0, Needs::Release, &["upgrade {one}", "upgrade {one}", "roll-back {one}"]),
 ];
 
@@ -263,6 +263,9 @@ impl Draw {
             "one" => "{leader|a|b|c}",
             "some" => "{{one}|{one}|{one}|{one},{one}|all}",
             "nats" => "{nats|x|y|a,x}",
+            // The last release has faults in all but the plain migration.
+            "migration" if self.has("release") => "",
+            "migration" => "{|--deposed} {||--restart|--halfway|--lost}",
             "start" => "{|\nstart all}",
             "span" => "{|--for {time}|--for {time}}",
             "pipeline" if self.has("routes") => "{orders|even|odd}",
