@@ -84,8 +84,7 @@ fn take_header(packet: &mut &[u8]) -> Result<Header<Identity>, Refused> {
     Ok(Header { src, src_incarnation, dst, message })
 }
 
-/// Writes a record if it fits, and otherwise writes nothing and fails. A part of a record would corrupt the
-/// packet, because after an error the library keeps trying smaller records until the packet is full.
+/// Writes a record if it fits, and otherwise writes nothing and fails.
 fn put_whole(mut packet: impl BufMut, record: &[u8]) -> Result<(), Refused> {
     if packet.remaining_mut() < record.len() {
         return Err(Refused::Malformed);

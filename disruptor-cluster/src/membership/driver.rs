@@ -127,7 +127,8 @@ impl Inner {
             pipelines: Arc::clone(services.pipelines()),
         });
         for (node, state) in self.node.others() {
-            // This node's copy of the other node's details and pipelines. It is missing until it is fetched.
+            // This node's copy of the other node's details and pipelines. It is missing or empty until it is
+            // fetched.
             let copy = self.node.copies().get(node.session);
             list.push(Member {
                 name: node.name.to_string(),

@@ -48,7 +48,7 @@ impl Membership {
         let rng = SmallRng::try_from_rng(&mut SysRng).map_err(|error| listen(io::Error::other(error)))?;
         let seal = Seal::new(&settings.secrets);
         let seeds = settings.seeds.clone();
-        // How often the seeds' names are resolved again while the node has found no cluster.
+        // How often the seeds' names are resolved again while the node is searching for other nodes.
         let lookup_interval = settings.probe_interval * 5;
         let node = Node::new(settings, address, generation, rng);
         let shared = Arc::new(Shared::new(socket, node, seal));

@@ -169,7 +169,7 @@ impl Network {
     }
 
     /// Sends a node's outgoing packets, and schedules its next pass. A packet is dropped between partitions,
-    /// or at random. The size check adds `SEAL_BYTES`, which a real node adds to authenticate a packet.
+    /// or at random. The size check adds `SEAL_BYTES`, which a real node adds when it encrypts a packet.
     fn settle(&mut self, from: usize) {
         for (to, packet) in self.nodes[from].take_outgoing() {
             assert!(

@@ -2,7 +2,7 @@
 //!
 //! The *checkpoint* is the file in that directory with the replication state that survives a restart.
 //! `REPLICATE` names the consumer whose position says which events are replicated. A replica is *blank* if it
-//! has no events, timers, dead letters or other consumers.
+//! has never had an event, or has no events, timers, dead letters or other consumers.
 
 use disruptor_engine::replica::{self, Source};
 use disruptor_engine::{ConsumeError, Sequence, Stream, files};

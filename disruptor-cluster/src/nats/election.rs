@@ -187,7 +187,7 @@ impl Candidate {
     }
 
     /// Returns how many votes the candidate needs. With its vote, a voter confirms that the candidate has
-    /// every event that the voter has acknowledged.
+    /// everything that the voter has acknowledged.
     fn needed_votes(&self, responses: &[Standing]) -> usize {
         if self.has_quorum() {
             return majority(self.voters.len());

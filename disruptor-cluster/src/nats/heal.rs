@@ -77,7 +77,7 @@ impl Node {
     /// be fetched again, so that a pending truncation or reset is obsolete.
     pub(super) async fn heal(&mut self) -> Result<bool, Error> {
         let Some(file) = self.find_damaged_file() else { return Ok(false) };
-        // The node spaces out its attempts by this time.
+        // The delay before the next attempt counts from this time.
         self.healing.attempted = Some(Instant::now());
         let cure = match self.find_cure(&file).await {
             Ok(cure) => cure,

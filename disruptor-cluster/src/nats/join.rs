@@ -125,7 +125,8 @@ impl StreamCopy<'_> {
         // `take_events` compares the events that this replica already has, and appends the others.
         match self.take_events(first, &lengths, &bytes)? {
             Taken::Yes => self.checkpoint.next = first + lengths.len() as Sequence,
-            // An acknowledged event differs. The retry begins with a new snapshot, and compares all events.
+            // An acknowledged event differs. The retry begins with a new snapshot, and searches for the first
+            // difference again.
             Taken::Foreign => return Err(self.gap()),
             // An unacknowledged event differs, so the stream must be truncated first.
             Taken::After(next) => return Ok(Step::After(next)),

@@ -260,7 +260,7 @@ impl Rpc {
         .await;
     }
 
-    /// Asks all replicas how far their events reach, for an election. Returns the inbox for their responses.
+    /// Polls all replicas for their histories, for an election. Returns the inbox for their responses.
     pub(super) async fn poll(&self) -> Option<Subscriber> {
         self.ask_all("poll").await
     }

@@ -73,8 +73,8 @@ impl Node {
     fn cut_or_reset(&mut self, pending: Next) -> Result<(), Error> {
         match pending {
             // An earlier truncation that failed halfway may have moved the journal aside, so there is nothing
-            // to cut now. When the replica next joins the log, it finds out whether it must still truncate,
-            // as it does after a restart.
+            // to cut now. When the replica next catches up from the leader, it finds out whether it must
+            // still truncate, as it does after a restart.
             Next::Cut(_) if !self.directory.join("journal").exists() => Ok(()),
             Next::Cut(to) => self.cut(to),
             Next::Reset(from) => self.reset(from),

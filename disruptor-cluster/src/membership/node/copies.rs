@@ -247,7 +247,7 @@ impl Node {
     }
 
     /// Sends the pending request for the next part of a node's pipeline list, if there is such a request. It
-    /// stays pending until the copy is up to date.
+    /// stays pending until the copy is up to date, or `send_due_requests` gives up on the node.
     fn ask_services(&mut self, session: u64, address: SocketAddr) {
         let Some(copy) = self.copies.copies.get(&session) else { return };
         let Some(request) = self.copies.requests.get_mut(&session) else { return };

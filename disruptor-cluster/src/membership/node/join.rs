@@ -354,7 +354,7 @@ impl Node {
     pub(super) fn take_welcome(&mut self, content: &[u8]) -> Result<(), Refused> {
         let welcome = Greeting::read(content)?;
         let Some(attempt) = self.attempts.get(&welcome.token) else { return Ok(()) };
-        // The sender has this node's name, so that name is taken. The sender may be the seed itself, or the
+        // If the sender has this node's name, that name is taken. The sender may be the seed itself, or the
         // namesake that `Step::Check` has greeted.
         let has_same_name = welcome.node.key == self.identity().key;
         if has_same_name {

@@ -167,7 +167,6 @@ impl Node {
             return;
         }
         self.standing = Standing::Left;
-        // Give up the attempts to join.
         self.attempts.clear();
         // SWIM reports a node that leaves as down. So first take an identity with the flag `left`, which
         // tells the other nodes that this one hasn't crashed.

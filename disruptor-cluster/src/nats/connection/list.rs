@@ -48,8 +48,8 @@ impl Nats {
                 return Ok(List::default());
             };
             let mut list = unread_list(&bucket);
-            // The version changes with every write, so the same version means that no key must be read. It
-            // doesn't cover the bucket's time of creation, so that time isn't taken from the cache.
+            // The version changes with every write, so the same version means that the keys needn't be read.
+            // It doesn't cover the bucket's time of creation, so that time isn't taken from the cache.
             if let Some(cached) = self.cached_list(list.version) {
                 return Ok(List { created_micros: list.created_micros, ..cached });
             }

@@ -73,7 +73,8 @@ impl Leading<'_> {
             return Ok(());
         }
         let is_established = self.checkpoint.is_ranked();
-        // A majority must accept the term first, so that no earlier leader can commit any more.
+        // Under `quorum`, a majority must accept the term first, so that no earlier leader can commit any
+        // more.
         if !is_established {
             if !self.is_term_accepted() {
                 return Ok(());
@@ -164,8 +165,8 @@ impl Leading<'_> {
 
     /// Whether a majority of the voters has this record, which has reached the log.
     fn majority_has_record(&self, record: u64) -> bool {
-        // The leader has the record. But with three or more voters, it counts only with `stored_log`, the
-        // last record in the checkpoint on its disk, because an election after a crash sees only that.
+        // The leader has the record, but may count only with `stored_log`, the last record in the checkpoint
+        // on its disk.
         let own_record = if self.counts_only_once_stored() { self.stored_log } else { record };
         self.voters.has_record(&self.term.voters, own_record, record)
     }

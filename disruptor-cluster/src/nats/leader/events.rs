@@ -83,7 +83,7 @@ impl Leading<'_> {
     /// Whether the next record would be full, assuming the same event size as in the previous record.
     fn has_full_record(&self) -> bool {
         let waiting_events = (self.source.limit() - self.source.next_sequence()).max(0) as usize;
-        // `batch` still has the events of the previous record. `ends` has one offset for each of them.
+        // `batch` still has the events of the previous record.
         let bytes_per_event = self.batch.size() / self.batch.ends().len().max(1);
         waiting_events.saturating_mul(bytes_per_event) >= self.record_size()
     }

@@ -50,7 +50,7 @@ impl Leading<'_> {
         let bytes = message.len();
         let epoch = self.checkpoint.epoch() + u64::from(term.is_some());
         // The stamp becomes the record's NATS headers. Its checksum continues that of the previous record.
-        // With `quorum`, it also tells the standbys which events are committed.
+        // With `quorum`, it also says which events are committed, for later elections.
         let commit = Commit { next: self.stream.committed(), has_majority: self.has_majority };
         let stamp = Stamp::new(&message, epoch, self.sent.checksum, term)
             .of_generation(self.term.ballot.generation)
@@ -64,8 +64,8 @@ impl Leading<'_> {
                 self.flights.push_back(Flight { response, number: self.sent.number, bytes, stamp, content });
             }
             Err(error) => {
-                // An update of the consumers was taken from the backlog of unsent updates. Put it back, so
-                // that it is sent again.
+                // If the record is an update of the consumers, put it back into the backlog of unsent
+                // updates, so that it is sent again.
                 if let Some(update) = content.into_update() {
                     let size = self.record_size();
                     self.backlog.put_back(update, size);

@@ -267,9 +267,9 @@ impl<'a> Leading<'a> {
         // A consumer group may save only the changes to its state. A voter on an earlier release would ignore
         // those, so the groups must then save their whole states.
         notes.save_whole_groups(term.voters.has_earlier_version());
-        // The leader checks periodically which NATS server leads the log. Any epoch but the first may follow
-        // a failover, so delay the first check then: the NATS servers may not have detected yet which of
-        // their peers are down.
+        // The leader checks periodically which NATS server leads the log. Any term but the first may follow a
+        // failover, so delay the first check then: the NATS servers may not have detected yet which of their
+        // peers are down.
         let is_first_epoch = term.ballot.epoch == 1;
         let leader_check_delay = if is_first_epoch { Duration::ZERO } else { LEADER_CHECK_INTERVAL / 2 };
         // `is_lost` starts as true if another epoch's record has interrupted the log, because no record

@@ -92,7 +92,7 @@ impl Leading<'_> {
         match record {
             // Such a record begins an epoch.
             Record::Leader(_) => !begins_own_epoch,
-            // This node has stepped down, unless the record is invalid. `counts` says whether it is valid.
+            // This node has stepped down, unless the record is invalid.
             Record::Handover { .. } => self.checkpoint.counts(record, stamp),
             _ => false,
         }
@@ -127,7 +127,6 @@ impl Leading<'_> {
                 self.backlog.put_back(update, size);
             }
         }
-        // No bytes are in flight any more.
         self.bytes = 0;
         self.is_lost = false;
         // `has_all` means that the stream was read to its end, but the source goes back to the checkpoint.

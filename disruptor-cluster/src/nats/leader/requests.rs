@@ -61,9 +61,9 @@ impl Leading<'_> {
         let mut batch = Batch::default();
         let response = match ask {
             Ask::Events { from } => {
-                // Only earlier versions send this request. Serve only events that are already in the log.
-                // Later events may be discarded, because another node may have taken over without this node
-                // knowing.
+                // This request comes from earlier versions, or from a standby whose snapshot names no term.
+                // Serve only events that are already in the log. Later events may be discarded, because
+                // another node may have taken over without this node knowing.
                 self.source.read_stored(from..self.checkpoint.next, &mut batch, size)?;
                 Some(self.encoder.events(&batch))
             }

@@ -161,7 +161,6 @@ impl Leading<'_> {
     /// Records how far a standby has got. If its ack reveals a later term, this node must step down, and the
     /// result says what it does next.
     fn handle_standby_ack(&mut self, message: &async_nats::Message) -> Option<Next> {
-        // `handle_ack` records the ack, and returns false for a later term.
         let reveals_later_term = Ack::decode(&message.payload).is_some_and(|ack| !self.handle_ack(ack));
         if reveals_later_term { Some(self.after_end()) } else { None }
     }

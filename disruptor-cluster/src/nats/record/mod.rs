@@ -188,7 +188,7 @@ impl Encoder {
     }
 
     /// Returns the message with `record`, followed by the raw bytes in `events`. The message is compressed if
-    /// it is large enough, and shrinks.
+    /// it is large enough and compression makes it smaller.
     fn encode(&mut self, record: &Record, events: &[u8]) -> Bytes {
         let Self { plain, compressed } = self;
         // Use format 2 only where it is needed, so that a node that knows only format 1 can read all other
@@ -211,7 +211,7 @@ impl Encoder {
     }
 }
 
-/// Splits an encoded `Record::Events` that is too large for one JetStream message into
+/// Splits an encoded `Record::Events` that is too large for one record of the log into
 /// [chunks](Extension::Events) of `size` bytes. `end` is the sequence after the message's last event.
 ///
 /// The last record returned is an empty `Record::Events` at `end`. It makes a replica join the chunks and
