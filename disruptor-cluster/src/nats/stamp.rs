@@ -108,13 +108,11 @@ impl Stamp {
     /// Parses a record's headers. A header that can't be parsed counts as missing.
     pub(crate) fn read(headers: &HeaderMap) -> Self {
         let text = |name| headers.get(name).map(|value| value.as_str());
-        // Two checksums in hexadecimal: the previous record's, and this record's.
         let link = text(CHECKSUM).and_then(|both| {
             let (previous, own) = both.split_once(' ')?;
             let [previous, own] = [previous, own].map(|digits| u32::from_str_radix(digits, 16).ok());
             Some(Link { previous: previous?, own: own? })
         });
-        // A sequence and a flag, such as `17 true`.
         let commit = text(COMMITTED).and_then(|both| {
             let (next, has_majority) = both.split_once(' ')?;
             Some(Commit { next: next.parse().ok()?, has_majority: has_majority.parse().ok()? })

@@ -319,7 +319,6 @@ impl Standby<'_> {
     fn watch_leader(&mut self) {
         let leader = self.copy.checkpoint.leader.as_ref().map(|leader| leader.node.as_str());
         let leader = leader.filter(|node| self.copy.is_quorum && *node != self.node.own_name());
-        // Keep the existing watch as long as the leader is the same.
         if self.leader_exit.as_ref().map(|watch| watch.node.as_str()) != leader {
             self.leader_exit = leader.map(|node| self.node.cluster.presence.watch(node));
         }

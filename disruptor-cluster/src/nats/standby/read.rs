@@ -161,7 +161,6 @@ impl<'a> Standby<'a> {
                 }
                 Err(error) => return Err(error),
             };
-            // Apply the record. `Foreign` means that it doesn't continue this replica's records.
             match self.take(&stored)? {
                 Taken::Yes => {}
                 Taken::Foreign => return Err(Error::Log),

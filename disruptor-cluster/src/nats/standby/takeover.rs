@@ -69,9 +69,9 @@ pub(super) struct Takeover {
 
 impl Takeover {
     pub(super) fn new(checkpoint: &NatsCheckpoint, own_name: &str) -> Self {
-        // Compare the node name too. A node that was started from a clone of the leader's disk has the same
-        // instance id, but a different name.
-        // A node that was the leader before it restarted may take over again without waiting.
+        // A node that was the leader before it restarted is designated to lead again. Compare the node name
+        // too. A node that was started from a clone of the leader's disk has the same instance id, but a
+        // different name.
         let is_designated =
             checkpoint.is_leader() && checkpoint.leader.as_ref().is_some_and(|it| it.node == own_name);
         Self { is_designated, ..Self::waiting(None) }
@@ -539,8 +539,8 @@ impl Standby<'_> {
     fn begin_own_term(&mut self, term: &Term, after: u64, record: &Record, stamp: &Stamp) {
         let checkpoint = &mut *self.copy.checkpoint;
         // `accept` saves `checkpoint.log`, the number of the last applied record, by which later elections
-        // rank this replica. So call it before that number changes. It changes only the term here, and
-        // `advance_past` replaces the leader below.
+        // rank this replica. So call it before that number changes. The old leader stays until `advance_past`
+        // replaces it.
         checkpoint.accept(checkpoint.leader.clone(), Some(term.clone()));
         // In a rebuild, the replica hasn't read the log up to `after`, so jump there.
         checkpoint.log = after;
@@ -573,7 +573,7 @@ impl PollResult {
     }
 
     /// Returns a term with a new id. The term records the candidate's history and last record as its basis.
-    /// It rebuilds the log if the candidate is detached.
+    /// It rebuilds the log if the candidate is detached, or an operator has chosen it.
     fn new_term(&self, ballot: Ballot, voters: Roster) -> Term {
         let own = &self.candidate.own;
         Term {

@@ -19,7 +19,7 @@ pub(crate) enum Step<'a> {
     /// The replica's history has been replaced, or has never begun.
     Forget,
     Stand,
-    /// Found the group, because no replica that responds has a log.
+    /// No replica that responds has a log, so the group has yet to be founded.
     Found,
     /// Another replica is about to stand, or to notice that its leader is gone.
     Wait,
@@ -48,8 +48,8 @@ pub(crate) fn decide<'a>(
     if let Some(leader) = latest_leader_of_history(others, history) {
         return Step::Follow(leader);
     }
-    // This history has no leader, so `cluster_leader` leads another one. If this replica has applied no
-    // entry, its history has never really begun, and the replica gives it up.
+    // This history has no leader, so a `cluster_leader` can only lead another one. If this replica has
+    // applied no entry, its history has never really begun, and the replica gives it up.
     if !own.has_applied && cluster_leader.is_some() {
         return Step::Forget;
     }

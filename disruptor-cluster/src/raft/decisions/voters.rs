@@ -5,8 +5,9 @@
 //! the leader now, and otherwise *absent*. It is *gone* once it has been absent for `MAX_ABSENCE`.
 //!
 //! A cluster keeps its size: an absent server loses its vote only if the number of voters is even, as it is
-//! once a new server has joined in its place. Three voters survive as many failures as four, so any majority
-//! of the servers still works. The group of the list decides this, and the pipelines' groups follow it.
+//! once a new server has joined in its place. The others then survive as many failures without it, as three
+//! voters do in place of four. So any majority of the servers still works. The group of the list decides
+//! this, and the pipelines' groups follow it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -42,7 +43,8 @@ pub(crate) struct Facts<'a> {
 #[derive(Clone, Copy)]
 pub(crate) enum GroupRole<'a> {
     List,
-    /// A pipeline's group. This holds the members of the list's group, or `None` while those are changing.
+    /// A pipeline's group. This holds the members of the list's group, or `None` while those are changing or
+    /// the list isn't open.
     Pipeline(Option<&'a Members>),
 }
 
@@ -156,8 +158,8 @@ impl Facts<'_> {
         voters.iter().filter_map(|id| self.present.get(id)).any(|voter| voter.member.is_same_server(server))
     }
 
-    /// Whether an absent voter is about to be removed: there is one, and this group is the list of pipelines
-    /// with an even number of voters above three.
+    /// Whether a voter is absent, and will be removed if it stays so. That is the case only in the list of
+    /// pipelines, with an even number of voters above three.
     fn awaits_removal(&self, voters: &BTreeSet<ReplicaId>) -> bool {
         self.has_spare(voters) && voters.iter().any(|id| !self.present.contains_key(id))
     }

@@ -22,7 +22,6 @@ impl Replica {
     /// first. Returns once the replica is complete, or has been ordered to start again with an empty stream.
     pub(crate) async fn finish_catch_up(self: Arc<Self>) {
         while self.machine.state().is_partial {
-            // Give the leader time to send a snapshot.
             tokio::time::sleep(SNAPSHOT_TIMEOUT).await;
             // Whatever fails here, the next turn tries again.
             let Ok(leader) = self.leader() else { continue };

@@ -159,16 +159,17 @@ impl<'a> Search<'a> {
             return StepResult::NoLeader { problem: Some(IN_DOUBT.to_owned()) };
         }
         match *step {
-            // `follow` returns only when that leader is gone or replaced. `false` means that the replica
-            // wasn't following it by then, for example because it never replied.
+            // `follow` lasts for as long as the replica follows that leader. `false` means that the replica
+            // wasn't following it at the end, for example because the leader never replied.
             Step::Follow(leader) => match Box::pin(replica.follow(leader)).await {
                 Ok(true) => StepResult::HadLeader,
                 Ok(false) => StepResult::NoLeader { problem: None },
                 Err(error) => StepResult::NoLeader { problem: Some(error.to_string()) },
             },
             Step::Forget => {
-                // The replica must give up its log, because another history has replaced it. This order
-                // reopens the replica with an empty log and cancels this task, so the search never continues.
+                // The replica must give up its log, because its history has been replaced, or has never
+                // begun. This order reopens the replica with an empty log and cancels this task, so the
+                // search never continues.
                 replica.order(SUPERSEDED);
                 std::future::pending().await
             }

@@ -168,8 +168,8 @@ impl Healer {
             return Some(cure);
         }
         // No lossless cure is possible now. But a peer may soon write the missing data to its files, and can
-        // then supply it, so wait a little before the last resort. Don't wait if the checkpoint is blank: the
-        // replica has then applied no entry, and has no events from an earlier history.
+        // then supply it, so wait a little before the last resort. Don't wait if the checkpoint is blank,
+        // because the replica has then applied no entry.
         let is_worth_waiting = is_curable && !diagnosis.checkpoint.is_blank();
         if is_worth_waiting && case.since.elapsed() < PATIENCE {
             return None;

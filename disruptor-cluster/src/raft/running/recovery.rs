@@ -313,8 +313,8 @@ impl Node {
     /// Tells this node and the survivors to open their replicas even if they must drop damaged parts, because
     /// a damaged replica may still have the most events. Returns the nodes whose replicas must open.
     async fn request_opening(&self, site: &Site, survivors: &Survivors) -> io::Result<Vec<String>> {
-        // To "give up" is to drop the damaged parts. This line allows it for this node's replica, and the
-        // request for the survivors' replicas.
+        // To "give up" is to drop the damaged parts. Allow that for this node's replica, and then tell the
+        // survivors to allow it for theirs.
         site.let_give_up();
         let accepted = self.ask_all(survivors, &Request::GiveUp(site.key.clone())).await?;
         let mut holders: Vec<_> = accepted.into_iter().map(|(name, _)| name).collect();

@@ -177,7 +177,7 @@ impl Replica {
 
     /// Whether the replica must stay out of Raft, because its disk may be a copy that lacks votes or entries.
     pub(crate) fn is_in_doubt(&self) -> bool {
-        // A node takes a new disk id when it finds out that its directory is a copy.
+        // A node whose directory is a copy takes a new disk id if it must give up its votes.
         let disk_id_changed_since_opening = self.disk != self.endpoint.identity.id();
         if disk_id_changed_since_opening {
             // The replica is about to close. Until then, it still uses its old id, which the replica on the

@@ -48,7 +48,6 @@ impl Returns {
         self.expect(key.clone(), endpoint.identity.id(), term);
         let peers = endpoint.peers.all();
         let request = Request::Returning(key.clone(), term);
-        // Wait for the replies, but at most for the length of a leader's lease.
         join_all(peers.iter().map(|peer| timeout(endpoint.settings.lease, peer.link.call(&request)))).await;
     }
 

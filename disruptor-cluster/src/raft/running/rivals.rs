@@ -25,8 +25,9 @@ fn prevailing_rival_of_list(node: &Node) -> Option<Rival> {
 }
 
 impl Replica {
-    /// Returns the rival of this replica's pipeline, if this replica leads it. Otherwise returns a prevailing
-    /// rival of the list of pipelines, because that concerns every replica on this node.
+    /// Returns the rival of this replica's pipeline, if there is one and this replica leads. Otherwise
+    /// returns any prevailing rival of the list of pipelines, because that concerns every replica on this
+    /// node.
     pub(crate) fn rival(&self, node: &Node) -> Option<Rival> {
         self.rival_of_led_pipeline().or_else(|| prevailing_rival_of_list(node))
     }
@@ -89,7 +90,7 @@ impl Replica {
         let own = self.standing();
         let mut histories = others.iter().filter_map(|it| it.history);
         if own.history.is_some_and(|ours| histories.any(|theirs| theirs.supersedes(ours))) {
-            // An operator has chosen another replica's history. Reopen this replica without its own.
+            // An operator has chosen another replica's history, so reopen this replica with an empty log.
             self.order(SUPERSEDED);
         }
         *lock(&self.rival) = find(&self.key, &own, &others);

@@ -1,8 +1,8 @@
 //! How fit a replica is to lead, by what its host, its disk and its files say.
 //!
 //! The *host* is the application that uses the replica's stream. A replica that is `NotReady` leads only
-//! while no other is ready. One that is `Barred` would give wrong results, and doesn't stand for election. A
-//! *run* lasts from the opening of the replica's files to their closing.
+//! while no other is ready. One that is `Barred` would give wrong results. Raft may still elect it, but it
+//! doesn't begin to serve. A *run* lasts from the opening of the replica's files to their closing.
 
 use std::io;
 use std::sync::Arc;
@@ -186,8 +186,8 @@ impl Group {
             return;
         };
         let since = match &self.case {
-            // The same file was already damaged, so keep the time of that finding. The repair counts from
-            // this time how long it has waited for other replicas to supply the data.
+            // The same file was already damaged, so keep the time of that finding. The wait for other
+            // replicas to supply the data is measured from that time.
             Some(earlier) if earlier.damage.path == damage.path => earlier.since,
             _ => Instant::now(),
         };

@@ -196,7 +196,7 @@ impl Group {
     /// Publishes the status of a follower, and whether it counts as available.
     fn show_following(&mut self, run: &Run<'_>, leader: Following, ends: Ends, problem: Option<String>) {
         let replica = &run.replica;
-        // This is `Some` only while a snapshot from the leader is being installed.
+        // This is `Some` only while the replica copies the leader's stream, as when it installs a snapshot.
         let snapshot_end = replica.machine.state().installing;
         let log_end = replica.machine.log.state().events_end();
         let lag = ends.lag(snapshot_end, log_end);

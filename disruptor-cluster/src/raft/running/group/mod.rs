@@ -1,7 +1,7 @@
 //! A replica's life: it opens its files, follows, perhaps leads, and begins again.
 //!
 //! A *run* lasts from the opening of the files to their closing. A stream that has led may have events that
-//! are never committed, so the run ends when the replica stops leading.
+//! are never committed, so the run ends when a replica that has served stops leading.
 //!
 //! A `Group` is the task that runs this node's replica of one stream. Its `Site` says where the replica's
 //! files are. The *host* is the application that uses the stream, such as the server. To *resolve* is an

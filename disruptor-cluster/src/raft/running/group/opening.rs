@@ -259,7 +259,7 @@ impl Group {
         if run.store.machine.state().is_partial {
             run.spawn(Arc::clone(&run.replica).finish_catch_up());
         }
-        // `REGISTRY` is the group of the list of pipelines. A rival is a node with another history. A
+        // `REGISTRY` is the group of the list of pipelines. A rival is a second history of the same group. A
         // pipeline's replica looks for rivals only while it leads.
         if self.key == Key::REGISTRY {
             run.spawn(Arc::clone(&run.replica).keep_looking_for_rivals());

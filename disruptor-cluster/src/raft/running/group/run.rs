@@ -54,7 +54,7 @@ pub(super) struct Run<'a> {
 impl Drop for Run<'_> {
     fn drop(&mut self) {
         self.node.replicas.remove(&self.replica);
-        // `None` tells the watchers that the run is ending.
+        // `None` tells the other tasks that the run is ending.
         self.replica.is_serving.send_replace(None);
         // From here on, the state machine refuses entries.
         self.replica.machine.state().is_closed = true;
@@ -143,8 +143,9 @@ impl<'a> Run<'a> {
 
     /// Returns how the run ends after openraft has stopped. Usually, the result is openraft's error.
     fn failure(&self) -> io::Result<Next> {
-        // The leader's oldest event, `first`, comes after this stream's end, so the replica can't fill the
-        // gap. It moves its stream aside, and opens an empty one that begins at `first`.
+        // A catch-up sets `restart_at` if the leader's oldest event comes after this stream's end. The
+        // replica can't fill that gap, so it moves its stream aside, and opens an empty one that begins at
+        // `first`.
         if let Some(first) = self.replica.machine.state().restart_at {
             return Ok(Next::Open(Repair::Restart(first)));
         }
