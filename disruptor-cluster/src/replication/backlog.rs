@@ -221,7 +221,6 @@ fn may_send(state: &SavedState, max_state_bytes: u64) -> bool {
 /// Packs the positions of one update into updates of at most about `size` bytes.
 fn repack(consumers: Vec<ConsumerProgress>, size: usize) -> Vec<Update> {
     let parts = consumers.into_iter().flat_map(|it| Progress::from(it).split(size / 2));
-    // A temporary backlog does the packing.
     let mut scratch = Backlog::default();
     scratch.add_progress(parts.collect(), size);
     scratch.updates.into()

@@ -112,7 +112,7 @@ impl Replication {
     #[must_use]
     pub fn details(&self) -> Details {
         let details = self.details.borrow().clone();
-        // A blocked node can't update its details, so correct `is_available`, which is false in that case.
+        // A blocked node can't update its details, so they may wrongly say that the stream is available.
         Details { is_available: self.is_available(), ..details }
     }
 

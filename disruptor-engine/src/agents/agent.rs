@@ -122,8 +122,7 @@ impl<'a, M: MessageType> Context<'a, M> {
         self.publish_when(message, Some(due))
     }
 
-    /// Publishes a message that is caused by the current one, at the time `due`, or at once if that is
-    /// `None`.
+    /// Publishes a message that the current one has caused. `due` is when to publish it, or `None` for now.
     fn publish_when(&mut self, message: M, due: Option<SystemTime>) -> Result<(), PublishError> {
         // The new message inherits the *root*, which identifies the first message in its chain of causes. A
         // durable event has the root as its correlation id. An event without that id is a root itself.

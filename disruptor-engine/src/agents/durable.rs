@@ -305,8 +305,8 @@ impl<M: MessageType> Task for Durable<M> {
     }
 
     fn must_store(&self) -> bool {
-        // A failure of the journal has lost outputs. Storing the position calls `sync`, which reports the
-        // loss, and the supervisor then handles the messages since the stored position again.
+        // If the journal has lost outputs, ask for a store. That calls `sync`, which reports the loss, and
+        // the supervisor then handles the messages since the stored position again.
         self.setup.output.has_lost()
     }
 

@@ -1,7 +1,7 @@
 //! Publishing messages of the user's own type.
 //!
 //! While the ring is full, publishers wait for slots in two *lanes*, urgent and normal, which take turns. The
-//! lanes are *used* only once the engine has an urgent publisher or is stopping. Until then, publishers
+//! lanes are *used* only once the engine has an urgent publisher or is stopping. Until then, publishers may
 //! bypass them. A stopping engine *closes* the lanes, which rejects all messages except those of its agents.
 
 use std::fmt;
@@ -180,9 +180,9 @@ impl<M: MessageType> TypedPublisher<M> {
             Target::Durable(stream) => {
                 let Origin { agent, cause, index, root, due } = origin;
                 // `cause` is the sequence of the handled message, and `index` counts what the agent has
-                // already published for it. If the agent handles that message again, it produces the same
-                // ids, so the stream drops the duplicates. `root` is the first message in the chain of
-                // causes.
+                // already published for it. Handling that message again produces the same ids, by which
+                // `Output` recognises what the stream already has. `root` is the first message in the chain
+                // of causes.
                 let id = format!("agent/{agent}/{cause}/{index}");
                 let causation = cause.to_string();
                 let envelope = Message {

@@ -111,7 +111,6 @@ impl Replica {
         let mut checkpoint_timer =
             CheckpointTimer { started_at: Instant::now(), total_bytes: machine.log.state().total_bytes };
         let mut quiet_timer = QuietTimer::start(0);
-        // The last entry that may be purged.
         let mut last_purgeable = machine.state().checkpointed;
         loop {
             // Sleep until the next multiple of the interval, so that the node's groups share a wake-up.

@@ -95,8 +95,8 @@ impl Shared {
             if started.elapsed() >= ROOM_TIMEOUT || self.state().is_closed {
                 return Err(io::Error::other("the journal doesn't take the leader's events"));
             }
-            // The disk may be full. Let retention remove the events that the leader has removed, even if this
-            // replica's consumers haven't passed them yet.
+            // The disk may be full. Retention may make room by removing the events that the leader has
+            // removed. Groups, and consumers without a saved state, then no longer hold those back.
             self.stream.release_before(oldest);
             std::thread::sleep(ROOM_TIMEOUT / 100);
         }

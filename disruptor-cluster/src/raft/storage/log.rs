@@ -494,7 +494,6 @@ impl RaftLogStorage<Types> for Log {
         self.write(|state| Record::Vote(*state.vote.insert((*vote).into()))).await
     }
 
-    /// Starts no write, because a leader announces the commit again. The next write includes it.
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         let mut state = self.state();
         state.committed = committed.map(Into::into);

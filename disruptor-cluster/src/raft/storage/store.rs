@@ -393,8 +393,8 @@ impl Site {
         if !prepared.directory.try_exists()? {
             return Ok(());
         }
-        // The restart may have moved the log into the prepared replica already, if an operator has moved the
-        // old stream back since. That log must not be removed.
+        // The restart may have moved the log into the prepared replica, before an operator moved the old
+        // stream back. That log must not be removed.
         self.take_log_back(&prepared)?;
         fs::remove_dir_all(&prepared.directory)
     }

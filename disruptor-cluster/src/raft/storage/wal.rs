@@ -107,7 +107,7 @@ fn open_journal(options: &Options, directory: &Path, from: Sequence) -> Result<S
     };
     let Some(damaged) = error.damaged_file() else { return Err(error) };
     let is_repaired = match bridge_gap(directory, damaged, from) {
-        // An I/O error that may pass has stopped the repair. Return that error instead of the damage,
+        // An I/O error has stopped the repair, and may be temporary. Return that error instead of the damage,
         // because a later attempt may succeed, whereas reporting the damage costs the replica its vote. A
         // full disk is the exception: waiting wouldn't help, because only an open replica frees space.
         Err(cause @ Error::Io { .. }) if !is_loss(&cause) && !cause.is_disk_full() => return Err(cause),

@@ -8,8 +8,8 @@
 //! omit the announcement only if it has uncommitted entries, whose commit will cause another request.
 //!
 //! A *flight* is a request that awaits its reply. A *vote* is a term with its leader, and a *link* is the
-//! connection to the follower's node. A follower that *trails* gets its entries less often, to save the
-//! leader's CPU time.
+//! connection to the follower's node. A follower that *trails* gets its entries less often, so it syncs and
+//! replies once for several batches.
 
 use std::collections::VecDeque;
 use std::io;

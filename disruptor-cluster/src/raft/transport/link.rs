@@ -203,7 +203,6 @@ impl Future for Pending {
     type Output = io::Result<Reply>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        // The channel fails if the link has closed before the reply came.
         Pin::new(&mut self.0).poll(context).map(|reply| decode_reply(&reply.map_err(|_| lost())?))
     }
 }

@@ -177,9 +177,7 @@ impl Origin {
     pub(crate) async fn copy_to(&self, machine: &Machine) -> io::Result<()> {
         let oldest = self.first_sequence(machine).await?;
         tracing::debug!(group = self.key.name, oldest, "copying the leader's stream");
-        // Mark the stream as partial, so that a crash can't leave an unfinished copy that looks complete.
         machine.unblock(Shared::begin_catch_up).await?;
-        // Copy the timers before the events, because an event may show that a timer has fired.
         if Self::needs_old_timers(machine, oldest).await? {
             self.copy_timers(machine).await?;
         }
