@@ -13,7 +13,7 @@
 //! the event's [attributes](crate::attributes).
 //!
 //! A *timer* is a stored event with a `due` time. Consumers don't receive it. At that time, the stream
-//! publishes the event itself.
+//! publishes its message again, as an ordinary event.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -136,7 +136,8 @@ impl<'a> Message<'a> {
     }
 
     /// Returns a hash that shows whether a retry has the same content as the original message. It covers the
-    /// payload, key, kind, correlation id, causation and attributes. It is never stored.
+    /// payload, key, kind, correlation id, causation and attributes, but not the id or the time. It is never
+    /// stored.
     pub(crate) fn digest(&self) -> u64 {
         // Leave out the attributes if the only one is the content type. Earlier releases didn't store that,
         // and a request that is retried after an upgrade must still match its events.

@@ -100,8 +100,7 @@ impl StreamCore {
         self.consumers.accept_torn_files();
         for named in self.consumers.all() {
             if named.is_read() {
-                // A reader has this consumer open. It has got its events from this open stream, so it can't
-                // be ahead of them.
+                // A reader has this consumer open, and has got its events from this open stream.
                 continue;
             }
             let limited = if is_ahead(&self.consumers, &named, end) {

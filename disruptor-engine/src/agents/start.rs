@@ -130,8 +130,8 @@ fn worker_names<M: MessageType>(agent: &Settings<M>) -> Result<Vec<String>, Erro
     }
 }
 
-/// Returns an agent's part of the order of workers, in the syntax of a pipeline's chains: `< OWN >`, or `<
-/// UPSTREAM -> OWN >` if the agent waits for other agents.
+/// Returns an agent's part of the order of workers, in the syntax of a pipeline's chains. That is
+/// `< OWN >`, or `< UPSTREAM -> OWN >` if the agent waits for other agents.
 fn chain<M: MessageType>(agent: &Settings<M>, workers: &Workers) -> String {
     let own: Vec<&str> = workers[&agent.name].iter().map(String::as_str).collect();
     if agent.after.is_empty() {

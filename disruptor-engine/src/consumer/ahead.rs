@@ -28,10 +28,9 @@ impl Consumer {
         (self.core.signal.committed(), self.core.synced())
     }
 
-    /// Returns the sequences of the committed calls whose outputs the service has checked on the leader, so
-    /// that the standbys needn't check them again; see
-    /// [`WriteAhead::checked`](crate::replica::WriteAhead::checked). The range is empty if the stream has no
-    /// write-ahead log.
+    /// Returns the sequences of the committed calls whose outputs the service has checked on the leader. The
+    /// standbys needn't check them again; see [`WriteAhead::checked`](crate::replica::WriteAhead::checked).
+    /// The range is empty if the stream has no write-ahead log.
     #[must_use]
     pub fn checked(&self) -> Range<Sequence> {
         // Only a stream with a write-ahead log has `unwritten`.

@@ -98,9 +98,9 @@ impl Consumer {
         Ok(true)
     }
 
-    /// Returns true if the hits tell which events from `next` on may have the key. If the last lookup ends
-    /// before `next`, this may make a new one, up to `limit`. Returns false if the consumer must read the
-    /// next event without the index.
+    /// Returns true if the hits tell which events from `next` on may have the key. If the last lookup doesn't
+    /// cover `next`, this may make a new one, up to `limit`. Returns false if the consumer must read the next
+    /// event without the index.
     fn update_hits(&mut self, limit: Sequence) -> Result<bool, ConsumeError> {
         let Some(filter) = &self.key else { return Ok(false) };
         // The last lookup still covers the event.

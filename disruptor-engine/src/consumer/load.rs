@@ -43,9 +43,9 @@ impl Consumer {
         if self.batch.get(sequence).is_some() {
             return Ok(());
         }
-        // With a write-ahead log, a batch stays in `unwritten` until the journal has it. It then moves to the
-        // window, which caches recent batches, and to the journal's files. Search in that order, so that a
-        // batch that moves meanwhile isn't missed.
+        // A batch stays in `unwritten` until the journal has it. From then on it is in the journal's files,
+        // and perhaps in the window. Search `unwritten` first, so that a batch that moves meanwhile isn't
+        // missed.
         let unwritten = self.core.unwritten.as_ref().and_then(|unwritten| unwritten.find(sequence));
         if let Some(batch) = unwritten.or_else(|| self.core.window.find(sequence)) {
             self.batch = batch;

@@ -231,7 +231,6 @@ impl Consumer {
     /// # Errors
     /// Fails like [`next`](Self::next).
     pub fn try_next(&mut self) -> Result<Option<Event<'_>>, ConsumeError> {
-        // Instead of waiting, only check whether the next event is already readable.
         self.take(|consumer| consumer.limit() > consumer.next)
     }
 
@@ -441,7 +440,6 @@ impl Consumer {
         Event::is_timer(stored)
             || self.key.as_ref().is_some_and(|key| !key.matches(stored))
             || self.is_withheld_upstream(sequence)
-            // A position that is confirmed by hand may lag behind the consumer's own dead letters.
             || (self.is_by_hand && self.has_given_up(sequence))
             || self.is_withheld_by_after(sequence)
     }

@@ -56,7 +56,6 @@ impl Consumer {
     /// Whether it is time to store the position again. That is never the case if the user confirms manually.
     #[inline]
     fn is_store_due(&self) -> bool {
-        // Reading the clock costs more than handling a small event, so most events skip it.
         let may_read_clock = self.next % EVENTS_PER_CLOCK_READ == 0;
         !self.is_by_hand && may_read_clock && self.stored.elapsed() >= self.core.options.position_interval
     }

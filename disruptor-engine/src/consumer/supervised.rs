@@ -61,8 +61,9 @@ impl Consumer {
         Ok(())
     }
 
-    /// Closes the consumer's files, and frees its batch unless the batch contains the next event. The
-    /// supervisor calls this before it gives up its thread. The files are opened again on demand.
+    /// Closes the consumer's files, and frees its batch unless the batch contains the next event. The files
+    /// are opened again on demand. A supervisor calls this before it gives up its thread, and a group between
+    /// two calls.
     pub(crate) fn release(&mut self) {
         // `follow` is the reader of the journal's files.
         self.follow = None;

@@ -12,7 +12,7 @@ use disruptor_runtime::Sequence;
 /// Milliseconds since the group was loaded.
 pub(super) type Millis = u64;
 
-/// A list is cleaned once its length exceeds four times its count by more than this.
+/// A list is cleaned once it is longer than four times its count, plus this many entries.
 const MAX_STALE_ENTRIES: usize = 512;
 
 #[derive(Debug, Default)]

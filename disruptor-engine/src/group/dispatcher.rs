@@ -296,8 +296,9 @@ impl Dispatcher {
         self.update_indexes(sequence, key, Phase::Waiting, Some(state.phase));
     }
 
-    /// Queues an event under the key with this hash, in the order of the sequences. An event that the retry
-    /// of its dead letter opens again may therefore go before events that are already queued.
+    /// Queues an event under the key with this hash, in the order of the sequences. The event of a retried
+    /// dead letter therefore goes before the later events of its key. It can be delivered once no worker has
+    /// that key.
     #[inline]
     fn add_to_key(&mut self, sequence: Sequence, hash: u64) {
         let key = self.keys.entry(hash).or_default();

@@ -24,7 +24,7 @@ const RETRY: u64 = 2;
 /// The leases of older runs are ignored, so their events are delivered again.
 const MAX_SEALED_RUNS: usize = 16;
 
-/// A period in which a group hands out leases, and each sequence names the same event (see
+/// A period in which a group hands out leases. Within a run, a sequence always names the same event (see
 /// [history](crate::history)). A run ends when the group is rewound or removed, when the stream is closed,
 /// and when its leader changes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -139,7 +139,7 @@ impl IdlePolicy {
         admission.active += 1;
         admission.waking += 1;
         // A stream that wakes again so soon gets events regularly. It keeps its full timeout in a crowd of
-        // active streams, unless they near the limit or memory is scarce.
+        // active streams, unless they exceed half of the limit or memory is scarce.
         let is_regular = idle_since.is_some_and(|since| since.elapsed() < self.0.timeout);
         Ok(Permit { policy: self.clone(), memory: memory.clone(), is_regular, is_waking: true })
     }

@@ -1,9 +1,9 @@
 //! One round of a pull, which leases events until it reaches a limit.
 //!
-//! A *pull* is a worker's request for events. A *round* is the part of a pull that runs under one hold of the
-//! group's lock. An *open* event is one that the group has read from the stream, but hasn't finished. The
-//! *frontier* is the first unread event. *Room* is the number of open events that the memory budget and
-//! `max_pending` allow.
+//! A *pull* is a worker's request for events. It leases them in *rounds*, each under one hold of the group's
+//! lock. An *open* event is one that the group has read from the stream, but hasn't finished. The *frontier*
+//! is the first unread event. *Room* is the number of open events that the memory budget and `max_pending`
+//! allow.
 
 use std::sync::Arc;
 

@@ -3,7 +3,7 @@
 //! The group has read the events below the dispatcher's *frontier*. Such an event is *open* until it is
 //! *finished*, as by an acknowledgement or a dead letter. Equal dead letters are stored only once. So a
 //! retried event is marked with the number of its dead letter, which makes the letter for another failure
-//! differ. Raising `version` makes the group save its state.
+//! differ. A higher `version` marks the group's state as needing a save.
 
 use std::hash::BuildHasher;
 
