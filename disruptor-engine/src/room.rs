@@ -1,5 +1,5 @@
-//! Waits in an async task for room in a ring of in-memory agents, or in one of its priority lanes. The lanes
-//! decide which waiting publisher gets the ring's next free slot.
+//! Waits in an async task for room in a ring of in-memory agents, or in a priority lane of any engine. The
+//! lanes decide which waiting publisher gets the next free slot.
 //!
 //! Most wait strategies don't wake producers, and lanes never do, so the task retries on a timer. The timer
 //! needs no support from the executor, and costs nothing while the ring has free slots.

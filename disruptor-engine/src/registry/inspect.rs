@@ -2,7 +2,7 @@
 //!
 //! A consumer's directory has these files. `position` holds two copies of its position, which are written in
 //! turn. `outcomes` lists the events that it has rejected or dead-lettered. Its saved state is in `snapshot`,
-//! or, if it is saved often, in the two files `SLOTS`, which are written in turn too.
+//! or, for a group and its changes, in the two files `SLOTS`, which are written in turn too.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -12,8 +12,8 @@ use super::layout::{OUTCOMES, POSITION, SLOTS, SNAPSHOT, check_name, remove_dire
 use super::{outcome, record, slots};
 use crate::{Damage, Error, files};
 
-/// The order in which a running consumer's files are read. It is the reverse of the order in which they are
-/// saved, so the position that is read covers the state, and the outcomes cover that position.
+/// The order in which a running consumer's files are read, so that each covers what the earlier ones do. For
+/// example, outcomes are synced before their position is stored, so they are read after it.
 const FILES: [&str; 5] = [SNAPSHOT, SLOTS[0], SLOTS[1], POSITION, OUTCOMES];
 
 /// What is wrong with a consumer's small files.

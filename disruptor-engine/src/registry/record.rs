@@ -6,8 +6,8 @@
 //!
 //! Each record is followed by the [`Counts`] for its position, and by the sequence of the last outcome below
 //! it (8 bytes) with a checksum of the counter and that sequence (4 bytes). Older versions know neither. The
-//! outcomes, such as that an event was rejected, are in another file. Knowing the last one reveals when that
-//! file has lost its end.
+//! outcomes, such as that an event was rejected, are in another file. Knowing the last one reveals if that
+//! file is missing, or has an unreadable record that was synced.
 //!
 //! The older record may be followed by a third record, which has the same counter as the newer record. The
 //! third record holds a later position that wasn't synced. It survives a process crash, but may not survive a

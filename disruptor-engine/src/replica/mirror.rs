@@ -149,7 +149,6 @@ impl Mirror {
     /// Returns an [`Error`] if the progress can't be stored.
     pub fn apply(&self, progress: &Progress) -> Result<(), Error> {
         let named = self.0.consumers.get_or_add(&progress.consumer)?;
-        // `is_read` is true while a consumer with this name runs on this machine.
         if !named.is_read() {
             named.import(progress.from, progress.position, &progress.outcomes)?;
             named.store()?;

@@ -491,7 +491,8 @@ fn read_units(
             consumer.load()?;
             continue;
         };
-        // The first unit is read even if it is larger than `most`, or the reader could never get past it.
+        // The first unit is read even if it is larger than `most`. Otherwise the reader could never get past
+        // it.
         let is_after_first_unit = unit_start > into.first();
         if is_after_first_unit && into.size() + event.len() > most {
             // Leave this whole unit to the next read.

@@ -8,7 +8,7 @@
 //! and its user creates a new one, which continues after the events that are really stored.
 //!
 //! An event's *id* is what duplicates are detected by. A standby remembers the ids, which it needs once it
-//! leads. A *note* is stored as the saved state of a consumer that has the note's name.
+//! leads. A *note* is stored as the saved state of a consumer named `_note-NAME`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -164,9 +164,9 @@ impl Replica {
     fn may_have_lost_events_before(&self, next: Sequence) -> bool {
         // With a write-ahead log, such a failure loses no event.
         let Some(queue) = &self.queue else { return false };
-        // After a failure, the journal is "in doubt" until it has been reopened, and has recorded which
-        // events it lost. Count that time as a loss too. Otherwise `wait` would never end if the journal is
-        // too damaged to open. `queue.epoch` says which opening of the journal this replica has appended to.
+        // Events are "in doubt" while the failed journal can't be read to find out which ones it has stored.
+        // Count them as lost, or `wait` would never end if the journal is too damaged to open. `queue.epoch`
+        // says which opening of the journal this replica has appended to.
         self.core.signal.is_lost(queue.epoch, next - 1) || self.core.signal.is_in_doubt()
     }
 

@@ -79,8 +79,9 @@ impl<'a> Check<'a> {
         condition: Condition<'a>,
     ) -> Result<Self, PublishError> {
         let queue = Arc::clone(inlet.open_queue(core)?);
-        // Make publishers record the keys of their uncommitted events, which `send` must see. They begin at
-        // the stream's first conditional append, so only the keys from `tracked_from` on are recorded.
+        // Make publishers record the keys of their uncommitted events, which `send` must see. Recording
+        // begins at the stream's first conditional append, so it covers only the events from `tracked_from`
+        // on.
         let tracked_from = core.in_flight.track(|| queue.next_sequence());
         // Start any sync that a publisher has delayed, because the check may have to wait for that commit.
         core.hurry();

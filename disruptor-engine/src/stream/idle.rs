@@ -221,8 +221,8 @@ impl StreamCore {
         if has_unwritten_events || self.consumers.must_wait(next) {
             return true;
         }
-        // A publisher can keep retention from removing recent events for some time, so that their idempotency
-        // keys stay known. An idle stream wouldn't notice when that time is over.
+        // A publisher can keep retention from removing recent events for some time, so that their ids are
+        // still known after a restart. An idle stream wouldn't notice when that time is over.
         if self.first_held().is_some() {
             return true;
         }
@@ -256,7 +256,7 @@ impl StreamCore {
         let journal = journal.suspend().map_err(|error| error.to_string())?;
         *lock(&self.tail) = journal.tail();
         // Retention removes events in the background, and suspending has waited for that. So only now can the
-        // stream save the idempotency keys of the removed events, and delete their index files ("runs").
+        // stream save the removed events' ids (`Options::keep_ids`), and delete their index files ("runs").
         let has_unsaved_ids = !self.save_removed_ids();
         self.remove_expired_runs();
         // Save the timers' file, if that lets retention remove events or speeds up the next opening.
@@ -388,7 +388,7 @@ impl StreamCore {
         // more events have expired than it has proposed to remove.
         let is_proposal_due =
             self.options.shares_retention && self.may_propose(idle.journal.tail().expirable());
-        // A stream must also wake to retry a failed save of the idempotency keys of removed events.
+        // A stream must also wake to retry a failed save of the ids of removed events.
         if is_proposal_due || idle.has_unsaved_ids {
             return Some(min_wait);
         }

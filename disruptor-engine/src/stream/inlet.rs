@@ -297,8 +297,8 @@ impl StreamCore {
         if linger.is_zero() || self.has_live_consumers() || has_write_ahead_log {
             return appender.finish(events, Duration::ZERO);
         }
-        // A consumer that goes live later calls `hurry` to end the delay, which acts only if this flag is
-        // set.
+        // A consumer that goes live later calls `hurry`. If this flag is set, that takes the queue's lock,
+        // and ends the delay.
         self.may_linger.set();
         appender.finish(events, linger)
     }

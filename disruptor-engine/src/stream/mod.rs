@@ -171,8 +171,8 @@ impl StreamCore {
     pub(crate) fn next_sequence(&self) -> Sequence {
         match &*self.state() {
             State::Open(queue) | State::Suspending(queue) => queue.next_sequence(),
-            // These states have no queue in which events could wait, so the next event follows the committed
-            // ones.
+            // These states have no queue to ask, so use the committed sequence. In a closed or failed stream,
+            // later events may still await their commit.
             State::Idle(_) | State::Waking | State::Unavailable(_) | State::Closed => self.signal.committed(),
         }
     }

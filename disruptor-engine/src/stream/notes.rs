@@ -19,7 +19,7 @@ use crate::{Error, Stream, files};
 pub(crate) struct Notes {
     saved: AtomicU64,
     replicated: AtomicU64,
-    /// Whether the replication code has created a `NoteWatch`. Without one, nothing confirms the saves.
+    /// Whether the replication code has created a `NoteWatch`. Without one, `wait_for_notes` doesn't wait.
     has_source: AtomicBool,
     saves_whole_groups: AtomicBool,
     changed: Event,
@@ -116,7 +116,6 @@ impl Stream {
     /// Returns [`Error::Name`] if the name isn't valid, and [`Error::Io`] if the note can't be written.
     pub fn save_note(&self, name: &str, value: &[u8]) -> Result<(), Error> {
         let core = self.core();
-        // A note is stored as the snapshot of a consumer that has no position.
         core.consumers.get_or_add(&format!("{NOTE_PREFIX}{name}"))?.save_snapshot(self.committed(), value)?;
         // Wake the replication code, which sends the note to the standbys.
         core.notes.announce();

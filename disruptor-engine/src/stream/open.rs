@@ -104,12 +104,13 @@ fn load(options: Options, directory: PathBuf, tail: Tail) -> Result<Arc<StreamCo
     let parts = read_parts(&options, &directory, &tail)?;
     let Parts { next, committed, .. } = parts;
     let core = new_core(options, directory, tail, parts);
-    // Roll back the timers and the consumers that are ahead of the journal's last event.
+    // Roll back the timers that are ahead of the journal's last event, and the consumers too, unless this is
+    // a standby.
     core.open_history()?;
     if !may_be_truncated(&core, committed, next) {
-        // Retention keeps the events that the timer file doesn't cover, and a save of that file covers only
-        // the events that the timers know to be committed. Tell them now, because on a full disk there may be
-        // no further commit.
+        // While there are timers, retention keeps the events that the timer file doesn't cover. A save of
+        // that file covers only the events that the timers know to be committed. Tell them now, because on a
+        // full disk there may be no further commit.
         core.timers.commit(committed);
     }
     // Load and save the ids that must outlive their events, before retention can remove those events.

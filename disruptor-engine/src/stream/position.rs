@@ -26,7 +26,6 @@ impl Stream {
     pub fn position(&self, name: &str, start: Sequence) -> Result<Position, Error> {
         let core = Arc::clone(self.core());
         let position = Position { named: core.consumers.get_or_add(name)?, core };
-        // The name has no position yet, as when `get_or_add` has just added it.
         if position.named.position().is_none() {
             position.named.move_to(start);
             position.store()?;

@@ -241,10 +241,10 @@ impl StreamCore {
 
     /// Applies retention to a journal that has no writer.
     fn make_room(&self, mut journal: Suspended) -> Result<Suspended, Error> {
-        // Retention keeps the events that the file of timers doesn't cover yet. Rewriting that file lets it
-        // remove more.
+        // While there are timers, retention keeps the events that their file doesn't cover yet. Rewriting
+        // that file lets it remove more.
         self.timers.save_if_useful();
-        // The round is a counter that rises when a consumer group moves back or this replica's role changes.
+        // The round is a counter that rises when a pause of retention ends or this replica's role changes.
         // Read it before `update_retention` works out which events are still needed, so that
         // `propose_retention` can tell if that result is outdated.
         let round = self.retention_round();

@@ -5,8 +5,8 @@
 //! under a hold. Keeping too much is always safe, so a step that fails only removes less.
 //!
 //! A *hold* is a publisher's request to keep its next events for some time. A stream that opens rebuilds its
-//! message ids from its events, so it recognises a duplicate only while the original exists. Ids count only
-//! within the *id window*, which is a fixed number of the latest events.
+//! message ids from its events, so it forgets the ids of removed events, unless `Options::keep_ids` has saved
+//! them. Ids count only within the *id window*, which is a fixed number of the latest events.
 //!
 //! With [`Options::share_retention`](crate::Options::share_retention), only the leader looks at ages and
 //! sizes, so that a failover never changes which events exist. The first event to keep passes three steps:
@@ -130,7 +130,6 @@ impl StreamCore {
         }
         let first = self.signal.committed();
         assert!(holds.back().is_none_or(|last| last.first <= first), "the oldest hold keeps the most");
-        // With the slack, the calls that follow soon find their time covered, and return above.
         holds.push_back(Hold { first, until: until + HOLD_SLACK });
         drop(holds);
         self.update_retention();
@@ -155,7 +154,6 @@ impl StreamCore {
         self.shared_retention().round
     }
 
-    /// Returns a copy of the current state.
     fn shared_retention(&self) -> State {
         *lock(&self.retention.state)
     }
@@ -167,7 +165,8 @@ impl StreamCore {
         // The events below `released` have expired on the leader, so this replica may remove them too.
         let released = decided.max(self.released_to_standby());
         // A standby's copies of the consumers' positions can lag, and must not keep those events. So on a
-        // standby, a position below `released` is overridden. On the leader, every position counts.
+        // standby, a position below `released` is overridden if its consumer can skip events. On the leader,
+        // every position counts.
         let overridden_below = if leads { 0 } else { released };
         let tail = self.tail();
         tail.keep_from(self.first_to_keep(overridden_below));
@@ -304,7 +303,6 @@ impl StreamCore {
             return;
         }
         let Some(previous_first) = self.hide_on_leader(first, round) else { return };
-        // A note is stored as the snapshot of a consumer with the note's name.
         let note = self.consumers.get_or_add(RETENTION_NOTE);
         let saved = note.and_then(|note| note.save_snapshot(self.signal.committed(), &first.to_le_bytes()));
         let mut state = lock(&self.retention.state);

@@ -219,8 +219,8 @@ impl Timers {
         }
     }
 
-    /// Forgets the timers that were set by events from `to` on, and rewrites the file. This is for a stream
-    /// whose journal was truncated to end at `to`, while the file covers later events too.
+    /// Forgets the timers that were set by events from `to` on, and rewrites the file. The journal has lost
+    /// those events, or is about to be truncated at `to`.
     pub(crate) fn cut(&self, to: Sequence) -> Result<(), Error> {
         let mut pending = lock(&self.pending);
         pending.set.remove_from(to);
@@ -375,7 +375,8 @@ impl Work {
     }
 
     /// Returns the time until a timer is due or the file must be saved, or `None` if neither is pending.
-    /// A save is due no sooner than `MIN_SAVE_DELAY` after `saved_at`, the thread's last chance to save.
+    /// A save is due no sooner than `MIN_SAVE_DELAY` after `saved_at`, which is when the thread last had work
+    /// to do, or started.
     fn time_left(self, saved_at: Instant) -> Option<Duration> {
         let until_timer = self.next_due.map(|due| due.duration_since(SystemTime::now()).unwrap_or_default());
         if !self.must_save {

@@ -593,7 +593,7 @@ impl WriteAhead {
         let mut hasher = DefaultHasher::new();
         // Leave out the confirmer, the consumer whose position only follows the commits.
         for named in self.0.consumers.all().iter().filter(|it| !self.0.is_confirmer(it)) {
-            // The address tells a consumer from an earlier one that had the same name.
+            // The address stands for the consumer's identity, because a name can be used again.
             (Arc::as_ptr(named), named.position(), named.saves()).hash(&mut hasher);
         }
         hasher.finish()

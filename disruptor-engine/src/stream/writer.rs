@@ -370,7 +370,6 @@ impl Writer {
             let stored_count =
                 usize::try_from(journal.next_sequence() - batch.first()).expect("there is no gap");
             for (sequence, event) in (batch.first()..).zip(batch.iter()).skip(stored_count) {
-                // An event that is "joined" to the next one is stored together with it, or not at all.
                 append_event(journal, event, batch.is_joined(sequence), sequence + 1 == end)
                     .map_err(|error| error.to_string())?;
                 index_trigger.add(event);

@@ -30,7 +30,6 @@ impl<'a> Encoder<'a> {
         stored.clear();
         ends.clear();
         let now = nanos(SystemTime::now());
-        // `admit` is the check of replication. It also returns the maximum size of an event.
         let max_bytes = core.admit()?;
         Ok(Self { stored, ends, now, max_bytes })
     }

@@ -70,7 +70,6 @@ fn encode_without_time<'a, 'b>(
     let begin = batch.size();
     let earlier_events = batch.ends().len();
     messages.try_for_each(|message| {
-        // Only messages without an id and without a time of their own take this path.
         debug_assert!(message.id.is_none() && message.time.is_none());
         let placeholder_time = 0;
         batch.push_with(|stored| append(&message, placeholder_time, max_bytes, stored))

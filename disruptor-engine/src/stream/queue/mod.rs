@@ -132,8 +132,8 @@ impl Waiting {
         self.batches.iter().map(|batch| batch.size() + size_of_val(batch.ends())).sum()
     }
 
-    /// Adds an empty batch as large as the last batch in `taken`, so that the new batch needn't grow while
-    /// publishers hold the lock. Does nothing if that last batch is full.
+    /// Adds an empty batch with room for as much as the last batch in `taken`, so that the new batch needn't
+    /// grow while publishers hold the lock. Does nothing if that last batch is full.
     fn preallocate_like(&mut self, taken: &Self) {
         if let Some(last) = taken.batches.last()
             && last.size() < FULL_BATCH_BYTES
