@@ -134,7 +134,7 @@ pub fn advice_for(message: &str) -> Option<String> {
     let has = |errno| message.contains(&io::Error::from_raw_os_error(errno).to_string());
     let threads = Limit::Threads.advice();
     let mappings = Limit::Mappings.advice();
-    // A socket's timeout is `EAGAIN` too, so that error counts only if the message mentions a thread.
+    // A socket's timeout is `EAGAIN` too, so `EAGAIN` counts below only if the message mentions a thread.
     if has(EMFILE) {
         Some(format!("the process has reached its limit of open files: {}", Limit::Files.advice()))
     } else if has(ENFILE) {

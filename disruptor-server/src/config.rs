@@ -1,8 +1,8 @@
 //! The file that configures a server.
 //!
-//! The file may also use the keys of BadBatch, another server, from which users can migrate. Its table
-//! `allow` is the *allowlist*, which says what stages and inputs may use. It is stored in the `StageKinds`,
-//! against which pipelines are validated.
+//! The file may also use the keys of BadBatch, another server, from which users can migrate. The file's table
+//! `allow` is the *allowlist*, which says what stages and inputs may use. The allowlist is stored in the
+//! `StageKinds`, against which pipelines are validated.
 
 mod badbatch;
 mod effective;

@@ -308,7 +308,6 @@ impl<T: Task> Supervisor<T> {
         match outcome {
             Outcome::Dead(reason) => {
                 self.consumer.give_up(reason).map_err(wait)?;
-                // This counter is only for the status.
                 self.progress.count_dead();
             }
             Outcome::Rejected(reason) => self.consumer.reject(reason).map_err(wait)?,

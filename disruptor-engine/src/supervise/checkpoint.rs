@@ -135,8 +135,9 @@ impl<T: Task> Supervisor<T> {
         result.map_err(|reason| self.snapshot_error(&reason, has_state))
     }
 
-    /// Returns the first event that the task ever received. Retention had removed all events before that one,
-    /// and they were counted as `expired`. Sequences start at 0, so that count is also the event's sequence.
+    /// Returns the first event that the task ever received. All events before it count as `expired`, whether
+    /// retention had removed them or the consumer began after them. Sequences start at 0, so that count is
+    /// also the event's sequence.
     fn origin(&self) -> Sequence {
         self.handled.counts.expired.cast_signed()
     }

@@ -36,7 +36,7 @@ impl Default for Snapshots {
 }
 
 impl Snapshots {
-    /// Adds the events that the task has taken in a batch. Events that it has skipped aren't among them.
+    /// Adds the events that the task has taken in a batch.
     pub(super) fn count(&mut self, taken: usize) {
         self.taken += taken as u64;
     }

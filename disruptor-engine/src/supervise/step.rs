@@ -106,7 +106,6 @@ impl<T: Task> Supervisor<T> {
             Err(failure) => failure,
         };
         let retry = self.recover(&failure);
-        // `recover` has reported the failure. There is no retry after a stop or the end of the stream.
         if stops || self.has_ended() { Step::Done } else { retry }
     }
 
@@ -274,8 +273,8 @@ impl<T: Task> Supervisor<T> {
         }
         // If the failed batch has changed the state, a retry without a restart would apply its events twice.
         let is_stateful = self.has_state == Some(true);
-        // `taken` counts the events that the task has accepted. An event that has failed with `Attempt` isn't
-        // among them, but the task may have applied it in part.
+        // An event that has failed with `Attempt` isn't counted in `taken`, but the task may have applied it
+        // in part.
         let may_have_changed = batch.taken > 0 || matches!(failure.cause(), Failure::Attempt(_));
         is_stateful && may_have_changed
     }

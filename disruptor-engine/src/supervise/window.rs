@@ -5,8 +5,8 @@
 //! sends a *report* when it has finished an event, or when an attempt has failed. The position moves only
 //! past the finished events at the front, so it never passes an unfinished event.
 //!
-//! There are no batches here. `self.batch` is only set so that a failure rewinds the consumer to the right
-//! event: the one at which `self.batch` begins.
+//! Events aren't handled in batches here. `self.batch` is still set, because a failure rewinds the consumer
+//! to the event at which it begins.
 
 use std::ops::Range;
 use std::time::Instant;
@@ -149,7 +149,6 @@ impl<T: Task> Supervisor<T> {
             match report {
                 Report::Handled(sequence) => self.set_slot(sequence, Slot::Passed),
                 Report::Dead(sequence, reason) => {
-                    // This writes the dead letter.
                     self.refuse(sequence, Outcome::Dead(reason.clone()))?;
                     self.progress.count_error(reason);
                     self.set_slot(sequence, Slot::Dead);

@@ -1,7 +1,8 @@
 //! Turns a running pipeline into backup records.
 //!
-//! `Bounds` are a record with a range of sequences. The parameter `history` of the functions here is a
-//! `Bounds` with the fields that identify the pipeline and its leader. Each function adds the other fields.
+//! A `Bounds` record describes a range of the pipeline's events. The parameter `history` of the functions
+//! here is a `Bounds` with the fields that identify the pipeline and its leader. Each function adds the other
+//! fields.
 
 use std::iter;
 use std::ops::Range;
@@ -122,9 +123,9 @@ pub(crate) enum Hold {
 /// Returns the records with the positions of the pipeline's inputs, and then one with the bounds at which the
 /// backup ends.
 ///
-/// For a service, `Hold::Begin` pauses the channels before anything is read, so that a backup's copies of
-/// several services fit together. A later request with `Hold::End` ends that pause. The pause also times out,
-/// so the bounds then report whether a channel has added entries to the log meanwhile.
+/// For a service, `Hold::Begin` pauses the channels before anything is read. A later request with `Hold::End`
+/// ends that pause. The pause also times out, so the bounds then report whether a channel has added entries
+/// to the log meanwhile.
 pub(crate) fn end(hosted: &Hosted, history: Bounds, hold: Hold) -> Result<Records, Error> {
     let pipeline = &hosted.pipeline;
     let stream = hosted.pipeline.stream();

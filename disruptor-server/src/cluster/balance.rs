@@ -319,7 +319,6 @@ fn best_candidate<'a>(unmoved: &[&Seat<'a>], counts: &BTreeMap<&str, usize>) -> 
             let difference = count(seat.leader).saturating_sub(count(to));
             // If two servers differ by only one pipeline, a move would just swap their counts.
             if difference > 1 {
-                // The largest `difference` wins. `index` and `to` break ties in the same way on every server.
                 best = best.max(Some(Candidate { difference, index, to }));
             }
         }

@@ -83,8 +83,8 @@ impl Record {
     }
 
     /// Returns the record of the replica in this directory. If the stored record is missing, or has another
-    /// pipeline id than the replica's stream, a new one is built from the replica's other files. Nothing is
-    /// written.
+    /// pipeline id than the replica's stream, a new one is built from the replica's other files, if they
+    /// allow that. Nothing is written.
     fn read(directory: &Path) -> Option<Self> {
         let stored = Self::stored(directory);
         let definition = read_definition(directory).ok().filter(|definition| definition.is_replicated());

@@ -16,7 +16,8 @@
 //! | `leaders_alerts` | fetches the alerts of the pipelines that other servers lead |
 //!
 //! *The list* is the cluster's shared list of pipelines. In each *round*, this server *reconciles* its
-//! replicas with the list: it creates, changes or removes replicas until they match.
+//! replicas with the list: it creates, changes or removes replicas, and restores lost entries, until the two
+//! match.
 
 mod backend;
 mod balance;
@@ -62,7 +63,8 @@ use warnings::Findings;
 /// How often this server gossips its roles, and reconciles its replicas with the list.
 const INTERVAL: Duration = Duration::from_millis(500);
 
-/// While all replicas match the list, each replica adds this much to the pause between two rounds.
+/// While all replicas match the list, the pause between two rounds is this long for each replica, within the
+/// limits that `settled_rest` sets.
 const SETTLED_REST: Duration = Duration::from_millis(5);
 
 /// How often the streams in NATS are checked.

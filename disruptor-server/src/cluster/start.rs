@@ -162,7 +162,7 @@ impl Cluster {
 /// Returns how long this server waits for its seeds before it declares pipelines.
 fn join_timeout(settings: &ClusterSettings, backend: &Backend) -> Duration {
     // Without seeds, there is nobody to wait for. On Raft, no extra wait is needed, because the list of
-    // pipelines can't be changed until a majority of the servers is there.
+    // pipelines is itself created only once all peers respond.
     if settings.seeds.is_empty() || backend.is_raft() { Duration::ZERO } else { JOIN_TIMEOUT }
 }
 

@@ -6,8 +6,9 @@
 //! [`Cluster::look_for_warnings`], which stores its result in [`Findings`].
 //!
 //! "The list" is the cluster's list of pipelines. In each *round of reconciliation*, this server reads the
-//! list, and adjusts its replicas to it. What keeps this server from using the list is no warning, but its
-//! [`problem`](Cluster::problem). The levels and the help of the alerts are in `observe/alerts/`.
+//! list, and adjusts its replicas to it. What keeps this server from using the list is reported as its
+//! [`problem`](Cluster::problem), not as a warning. The levels and the help of the alerts are in
+//! `observe/alerts/`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;

@@ -215,8 +215,8 @@ impl Access {
         if let Err(failure) = self.require_pipeline(app, &definition.name) {
             return vec![failure.into_problem().at("/name")];
         }
-        // A stage or input that the existing pipeline already has is allowed, even if this token couldn't add
-        // it.
+        // A stage or input that is unchanged from the existing pipeline is allowed, even if this token
+        // couldn't add it.
         let existing = app.pipelines.get(&definition.name);
         let existing = existing.as_ref().map(|hosted| hosted.pipeline.spec());
         stages::check_scope(definition, existing, &|name| self.allows(app, name))

@@ -53,9 +53,8 @@ impl Cluster {
             return undo_and_refuse(refusal);
         }
         // Add the pipeline to the list. This returns false if the name's entry has changed since `slot` was
-        // read.
-        // An error here isn't undone. If the list doesn't respond, the pipeline may have been added anyway,
-        // and the next round completes the conversion.
+        // read. An error here isn't undone. If the list doesn't respond, the pipeline may have been added
+        // anyway, and the next round completes the conversion.
         let is_declared = self.backend().put_listing(name, &listing, &slot)?;
         if is_declared { Ok(()) } else { undo_and_refuse(self.name_taken(name)) }
     }
@@ -95,7 +94,7 @@ impl Cluster {
     }
 
     /// Stores the positions of the inputs in the stream's notes, because the next leader may be another
-    /// server, which gets the notes, but not this server's files.
+    /// server, which gets the notes, but not this server's files. Also removes notes with outdated progress.
     fn prepare_notes(&self, name: &str, old: &Definition, stream: &Stream) -> Result<(), Refusal> {
         let directory = self.pipelines.directory().join(name);
         // `forget_progress` removes the notes with the positions of the stages that read a service's outputs.
@@ -172,9 +171,9 @@ impl Cluster {
         }
         let replicated = read_definition(&directory).ok();
         replace_definition(&directory, replicated.as_ref(), old)?;
-        // `unmark` removes the replica's record and Raft's log, and keeps the events. It comes last, so that
-        // the conversion resumes if the server crashes above. In the other order, a crash could leave an
-        // obsolete id, or a replicated definition that never opens.
+        // `unmark` removes the replica's record and Raft's log. It comes last, so that the conversion resumes
+        // if the server crashes above. In the other order, a crash could leave an obsolete id, or a
+        // replicated definition that never opens.
         unmark(&directory)
     }
 

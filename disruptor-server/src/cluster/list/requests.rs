@@ -123,8 +123,8 @@ impl Cluster {
         listing
     }
 
-    /// Fails if any server still has a replica with this name, although the list has no pipeline for the
-    /// name. That server is about to restore the missing entry, so a new pipeline must not take the name.
+    /// Fails if a server still has a replica with this name, although the list has lost the pipeline's entry.
+    /// That server is about to restore the missing entry, so a new pipeline must not take the name.
     pub(super) fn ensure_unused(&self, name: &str, slot: &Slot) -> Result<(), Refusal> {
         let members = self.membership.members();
         if self.has(name) {
@@ -169,8 +169,6 @@ impl Cluster {
         }
         // Make this server's replica follow the new entry.
         self.settle(name)?;
-        // Unlock before `announce`, which waits for the other servers to act on the change. Two servers that
-        // announce to each other would otherwise wait for each other's lock.
         drop(one_at_a_time);
         self.announce(name);
         self.wait_for_leader(name)
@@ -222,8 +220,6 @@ impl Cluster {
             return Err(Refusal::Later(Problem::new("the pipeline has just been recreated")));
         }
         self.erase(name, own.listing.id)?;
-        // Unlock before `announce`, which waits for the other servers to act on the change. Two servers that
-        // announce to each other would otherwise wait for each other's lock.
         drop(one_at_a_time);
         self.announce(name);
         Ok(true)

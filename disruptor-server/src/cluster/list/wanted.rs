@@ -120,7 +120,7 @@ impl Cluster {
     fn replicate_restored(&self, definition: &Definition) -> Result<(), Refusal> {
         let name = &definition.name;
         // `record` describes this server's replica, if it has one. While `is_converting` is set, the pipeline
-        // isn't in the list yet.
+        // may not be in the list yet.
         let is_converted = || self.record(name).is_some_and(|record| !record.is_converting);
         // `is_restoring` looks for a file in the pipeline's directory, which `end_restore` removes below.
         if self.pipelines.is_restoring(name) && !is_converted() {

@@ -113,7 +113,7 @@ impl Backfill {
         // `first_output_for` returns the number of outputs before the newest snapshot that isn't past a given
         // output. With `Sequence::MAX`, that is the newest snapshot of all.
         let outputs_before_snapshot = first_output_for(log, Sequence::MAX)?;
-        // This is 0 if the whole log can be replayed. Otherwise a replay must begin at a snapshot.
+        // This is 0 unless a replay must begin at a snapshot, as after retention or a reshard.
         let computable = first_output(log)?;
         Ok(if outputs_before_snapshot > 0 { Some(Self { computable, source: None }) } else { None })
     }
@@ -192,7 +192,8 @@ impl Backfill {
     }
 
     /// Returns the offer whose outputs begin earliest, with its server's name. An offer counts only if it
-    /// covers all outputs between this replica's own and the first one that this replica can compute.
+    /// leaves no hole: it must continue this replica's outputs, if there are any, and reach the first one
+    /// that this replica can compute.
     fn best_offer(
         &self,
         offers: Vec<(String, Offer)>,

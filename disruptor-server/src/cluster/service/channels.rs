@@ -43,7 +43,7 @@ impl Cluster {
         let mut bytes = wire::message(wire::CHANNELS, &service);
         bytes.extend_from_slice(request);
         // Only a response that begins with `wire::CHANNELS` comes from the receiving service. `Ok(None)`
-        // means that the leader couldn't be reached.
+        // means that no server with the leader's name serves requests.
         match self.backend().request(&leader, bytes, TIMEOUT) {
             Ok(Some(response)) if response.first() == Some(&wire::CHANNELS) => Ok(response[1..].to_vec()),
             Ok(Some(_)) => {

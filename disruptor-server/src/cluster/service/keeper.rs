@@ -19,8 +19,8 @@
 //! stages that read the outputs, and it starts them only after it has imported the last leader's progress.
 //!
 //! A replica has *diverged* if it computes other results than the log records. An operator can *accept* that,
-//! which makes this replica's outputs the right ones, and the other replicas' outputs *outdated*. A note in
-//! the log records each acceptance. A *mirror* is a handle with which replication reads and sets a stream's
+//! which makes the leader's outputs the right ones, and the other replicas' outputs *outdated*. A note in the
+//! log records each acceptance. A *mirror* is a handle with which replication reads and sets a stream's
 //! progress, notes and retention. The *change lock* lets one thread at a time change the server's pipelines.
 
 use std::path::{Path, PathBuf};
@@ -309,8 +309,7 @@ impl Keeper {
         Ok(match self.fill(turn)? {
             Filled::Done => {
                 self.open.backfill = None;
-                // Only the outputs after this point are this replica's own, which a divergence can make
-                // wrong.
+                // The service's run begins here. A divergence can make only the later outputs wrong.
                 self.open.outputs_at_start = turn.outputs.stream().committed();
                 Condition::Usable
             }
@@ -337,7 +336,7 @@ impl Keeper {
         }
         let (_, failure) = self.host.backend.phase();
         let is_wrong = failure == Some(FailureKind::Diverged) || self.open.damage.is_some();
-        // Other servers copy these outputs only while they are marked as `Complete`.
+        // These outputs are offered for another server's backfill only while they are `Complete`.
         let state = if is_wrong { OutputsState::Wrong } else { OutputsState::Complete };
         self.host.replica.set_outputs(state);
         // This attaches the service to its log and its outputs, unless an earlier turn has done so.
@@ -505,8 +504,8 @@ impl Keeper {
             return Ok(None);
         }
         self.forget_divergence_if_accepted(turn, phase)?;
-        // The service no longer fails, but the file `DIVERGED` says that it wrote outputs in a run that
-        // diverged.
+        // The service reports no divergence now, but the file `DIVERGED` says that it wrote outputs in a run
+        // that diverged.
         if self.open.has_wrong_outputs {
             return Ok(Some("it was written by a replica that diverged"));
         }
