@@ -128,8 +128,8 @@ pub(crate) fn names_user(ticket: &str) -> bool {
 
 impl TicketKeys {
     /// Derives the keys from the `configured` secret, or else from the cluster's gossip secrets. `cluster` is
-    /// `None` on a single server, which without a configured secret keeps a generated one in the directory
-    /// `data`.
+    /// `None` on a single server. If such a server has no configured secret, it keeps a generated one in the
+    /// directory `data`.
     pub(crate) fn new(configured: Option<&Secret>, cluster: Option<&[Secret]>, data: &Path) -> Self {
         let keys = match (configured, cluster) {
             (Some(secret), _) => vec![key(secret.reveal())],

@@ -14,8 +14,7 @@ use crate::handler::context::Context;
 use crate::ring::placement::Placement;
 use crate::stored::contract::Contract;
 
-/// How long a session stays open while its client is disconnected. This also applies if a build has no
-/// sessions, but finds open ones that an earlier build has left.
+/// How long a session stays open by default while its client is disconnected.
 pub(crate) const DEFAULT_GRACE: Duration = Duration::from_secs(10);
 
 type HandleSession = dyn Fn(&mut dyn Any, SessionEvent, &mut Context) + Send + Sync;

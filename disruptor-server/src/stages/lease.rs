@@ -32,7 +32,7 @@ pub(crate) struct Lease {
 impl Lease {
     pub(crate) fn new(neighbours: &Arc<Neighbours>, definition: &Definition) -> Self {
         // Whether another server can take over the stages. A service's outputs move with the service's log,
-        // even if they aren't replicated themselves.
+        // although they are never replicated themselves.
         let may_move = definition.is_replicated() || definition.service.is_some();
         let pipeline = if may_move { Some(led_with(definition).to_owned()) } else { None };
         Self { neighbours: Arc::clone(neighbours), pipeline, until: None }
@@ -46,7 +46,7 @@ impl Lease {
         let Some(cluster) = self.neighbours.relay.get() else { return Ok(()) };
         let must_renew = self.until.is_none_or(|until| Instant::now() >= until);
         if must_renew {
-            // `confirm_lead` returns how long this server may rely on being the leader, or `None` if Raft
+            // `confirm_lead` returns until when this server may rely on being the leader, or `None` if Raft
             // doesn't replicate the pipeline. A migration from NATS can change that, so ask again later.
             let until = cluster.confirm_lead(pipeline).map_err(Failure::Wait)?;
             self.until = Some(until.unwrap_or_else(|| Instant::now() + RECHECK_INTERVAL));

@@ -155,8 +155,8 @@ impl Reader {
             match self.advance()? {
                 Found::Event => return Ok(Some(self.view.see(self.consumer.current()?))),
                 Found::Nothing => return Ok(None),
-                // If a filter needs memory, `reserve` waits for it. If only the time slice is over, it
-                // returns at once, because this method doesn't yield.
+                // If a filter needs memory, `reserve` waits for it. If only the time slice is over, `reserve`
+                // returns at once, and the loop goes on.
                 Found::Interrupted => _ = self.view.reserve(),
             }
         }

@@ -238,7 +238,6 @@ impl View {
     /// Runs an event through all stages once with a grant of this many bytes, and then gives the reserved
     /// memory back.
     fn apply_with_grant(&mut self, event: &Event<'_>, grant: usize) -> Passage {
-        // A filter may always use this much without a reservation.
         self.allowance.granted_bytes = grant.max(UNRESERVED_BYTES);
         let passage = self.apply(event);
         // The maps' output is read only if the event has passed. Otherwise, don't keep large buffers for it.
@@ -320,8 +319,8 @@ impl View {
 
     /// Runs an event through all stages once, within the memory that is granted now.
     fn apply(&mut self, event: &Event<'_>) -> Passage {
-        // Each filter or map parses the JSON text that the previous map produced. Each stage also goes
-        // through that text when it runs on its own thread in the pipeline, so the results are identical.
+        // Each filter or map parses the JSON text that the previous map produced. Each stage does the same on
+        // its own thread in the pipeline, so the results are identical.
         let mut is_mapped = false;
         for (index, stage) in self.stages.iter().enumerate() {
             let data = if is_mapped { self.data.as_bytes() } else { event.payload() };

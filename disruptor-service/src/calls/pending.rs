@@ -69,7 +69,8 @@ struct Block<T> {
     errors: Vec<(usize, CallError)>,
     /// The threads and tasks that wait, each with the index of its call.
     waiters: Vec<(usize, Waiter)>,
-    /// When the block stopped taking calls. Their timeouts count from then.
+    /// When the block stopped taking calls. A timeout counts from then, unless its caller has begun to wait
+    /// earlier.
     sealed_at: Option<Instant>,
 }
 

@@ -130,8 +130,8 @@ impl Outbox {
         batch
     }
 
-    /// Returns the position from which a halted channel continues. It skips the outbox's first messages, as
-    /// far as they count as applied by the receiver. A sender that was restored from a backup may still hold
+    /// Returns the position from which a halted channel continues. It skips the messages at the outbox's
+    /// start that count as applied by the receiver. A sender that was restored from a backup may still hold
     /// such messages.
     pub(crate) fn resume_at(&self, receiver: Position) -> Position {
         let applied = self.messages.iter().take_while(|message| message.counts_as_applied(receiver));

@@ -39,8 +39,8 @@ impl<S: Receiver> To<S> {
     /// this service, and only if the current call is committed. This method never waits, and the receiver's
     /// reply is dropped.
     ///
-    /// A message that can't be encoded or is too large fails the stage, as such an [output](Context::emit)
-    /// does.
+    /// A message that can't be encoded or is too large fails the stage, like an [output](Context::emit) that
+    /// can't be stored.
     pub fn send(&mut self, message: &Input<S>) {
         // Only buffer the message, or the first error. `pass_on` takes them after the handler has returned.
         match encode_input::<S::Declaration>(&mut self.buffer, message) {

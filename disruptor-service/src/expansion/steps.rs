@@ -158,7 +158,8 @@ pub fn shard<T, S, const WORKERS: usize>(
 }
 
 /// A step or a stage for each of `WORKERS` workers. Each worker sees every slot, because it needs the
-/// *markers*: the slots that hold no entry of the log, such as a request for a snapshot.
+/// *markers*: the slots that hold no entry of the log, such as a request for the scheduled calls that are
+/// due.
 pub struct Shard<T, const WORKERS: usize>(Vec<T>);
 
 impl<A, W, X, const WORKERS: usize> Shard<Stage<A, W, X>, WORKERS> {

@@ -178,7 +178,7 @@ impl Context {
         if !self.header.has(Header::IDENTIFIED) || self.firing.is_some() {
             return None;
         }
-        // The header's field `timer` has two uses. In an `IDENTIFIED` entry, it is an index in `identities`.
+        // In an `IDENTIFIED` entry, the header's field `timer` holds an index in `identities` instead.
         let index = self.header.timer;
         self.identities.read(index, read)
     }

@@ -30,7 +30,6 @@ impl<I> FollowUp<I> {
     ///
     /// If the input can't be stored, the effect fails when its handler returns.
     pub fn call(&mut self, input: &I) {
-        // This only collects the input, or the first error. Both are acted on once the handler has returned.
         let encoded = (self.encode)(&mut self.buffer, input);
         match encoded.and_then(|bytes| within_limit(bytes, self.max_input_bytes)) {
             Ok(bytes) => self.inputs.push(bytes),

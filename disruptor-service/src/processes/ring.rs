@@ -154,7 +154,6 @@ fn connect<D: Declaration>(
     // Through `peers`, the service's threads exchange data with the stage processes.
     ports.peers.get_or_init(|| Arc::new(Links(links.clone())));
     let threads = start_all(&links, ring, wiring);
-    // This also returns any failure of `start_all`, which has recorded it in `ports`.
     let ready = wait_until_ready(&links, &ports, is_stopping);
     let join: Box<dyn FnOnce(Duration)> = Box::new(move |timeout| {
         announce_stop(&ports, &links);

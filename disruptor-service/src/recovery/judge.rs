@@ -311,8 +311,8 @@ fn schema_key(part: &str, stages: &[Stage]) -> String {
 }
 
 /// Chooses the snapshot from which the run starts, removes it from `survey.snapshots`, and returns it.
-/// Returns `None` if the run replays the whole log. Fails if the log had been upgraded to a later version
-/// than this build's by the time of that snapshot.
+/// Returns `None` if the run replays the whole log. Fails if the snapshot has a later version of the service
+/// than this build.
 fn take_snapshot(survey: &mut Survey, config: &Config) -> Result<Option<Candidate>, Failure> {
     let Some(index) = choose_snapshot(survey, config)? else { return Ok(None) };
     let chosen = survey.snapshots.swap_remove(index);

@@ -176,8 +176,8 @@ fn read_manifest(
 }
 
 /// Reconstructs a manifest for data that was stored without one. The stateful stages are those with a state
-/// in the snapshot, and those in `decisions.new_stages`. That map has each stage that was added to an
-/// existing log, with the first sequence that it handles. `effects` has the names of the effects.
+/// in the snapshot, and those in `decisions.new_stages`. That map has each stage that was added before there
+/// were manifests, with the first sequence that it handles. `effects` has the names of the effects.
 fn infer(snapshot: Option<&Snapshot>, decisions: &Decisions, effects: &[String]) -> Manifest {
     let saved = snapshot.map_or(&[][..], |it| &it.states);
     let mut stages = infer_saved_stages(saved, decisions);
@@ -208,7 +208,7 @@ fn infer_saved_stages(saved: &[Saved], decisions: &Decisions) -> Vec<Stage> {
     // A snapshot has one state for each worker of a stage.
     for workers in saved.chunk_by(|one, other| one.stage == other.stage) {
         let name = &workers[0].stage;
-        // `new_stages` has the stages that were added to an existing log. Any other stage began at 0.
+        // A stage that isn't in `new_stages` began at 0.
         let first_sequence = decisions.new_stages.get(name).copied().unwrap_or(0);
         stages.push(Stage { workers: Some(workers.len()), ..stateful_stage(name, first_sequence) });
     }

@@ -72,8 +72,8 @@ impl Watch {
         if stored == self.stored {
             return Ok(());
         }
-        // The run can go on only if the new manifest changes neither how the entries that it has read are
-        // handled, nor how its stages run.
+        // The run can go on only if the new manifest keeps the rules for the entries that were read so far,
+        // and if the stages would run the same under it.
         if !self.has_same_rules_below(&stored, next) || !self.planned.runs_like(&stored) {
             return Err(RunError::Replan);
         }
@@ -173,8 +173,8 @@ impl Watch {
         // `recorded_at` makes each change that has no sequence yet take effect at the end of the log.
         let mut manifest = self.planned.clone().recorded_at(log.next_sequence());
         if self.may_differ_from_last_leader(&manifest, ports, build) {
-            // When the standbys see these fields, they replace their states with a snapshot that this leader
-            // takes after `build_from`.
+            // When a standby with the same build sees these fields, it replaces its states with a snapshot
+            // that this leader takes after `build_from`.
             manifest.build = build;
             manifest.build_from = log.next_sequence();
         }

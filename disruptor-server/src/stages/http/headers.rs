@@ -114,8 +114,8 @@ impl EventHeaders {
 
 /// Returns a header's name and text for each of the event's CloudEvents attributes.
 fn attribute_texts<'a>(event: &Event<'a>) -> impl Iterator<Item = (String, &'a str)> {
-    // Leave out the content type. The HTTP binding of CloudEvents sends it as `Content-Type`, and not as a
-    // `ce-` header.
+    // Leave out the content type. The HTTP binding of CloudEvents sends it as `Content-Type`, without
+    // percent-encoding, and not as a `ce-` header.
     let mut attributes: Vec<_> =
         event.attributes().filter(|(name, _)| *name != Attributes::CONTENT_TYPE).collect();
     // Sort the required attributes first, because `add_texts` omits headers once its room is used up.

@@ -117,8 +117,7 @@ impl Drop for Pool {
     fn drop(&mut self) {
         let mut state = lock(&self.0.state);
         state.requests.clear();
-        // The threads take a missing stopper as the sign to end. The stopper may be the last reference to the
-        // stream, so it is dropped after the unlock.
+        // The threads take a missing stopper as the sign to end.
         let stopper = state.stopper.take();
         drop(state);
         drop(stopper);

@@ -49,9 +49,9 @@ impl Serial {
         }
     }
 
-    /// Sends the body, which holds these `events`. The endpoint sends it again if the connection breaks. If
-    /// it breaks twice, that counts as two attempts. The failure is then also kept in `uncounted`, so that
-    /// the next call of `finish` returns it a second time.
+    /// Sends the body, which holds these `events`. The endpoint may send it again if the connection breaks.
+    /// If the new connection breaks too, that counts as two attempts. The failure is then also kept in
+    /// `uncounted`, so that the next call of `finish` returns it a second time.
     fn send_body(&mut self, events: Events, headers: &EventHeaders) -> Result<(), Failure> {
         let sent = self.endpoint.send(&mut self.client, headers, &self.body);
         let Err(Unsent { failure, counts_twice }) = sent else { return Ok(()) };

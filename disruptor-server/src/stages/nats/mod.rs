@@ -159,7 +159,6 @@ impl<'a> Kind<'a> for &'a NatsStage {
         let stage = NatsStage::clone(self);
         let source = context.source();
         let permissions = Arc::clone(&context.environment.permissions);
-        // A recipe is a function that creates the stage's handler.
         Recipe::new(move || {
             Ok(Nats {
                 stage: stage.clone(),
@@ -187,8 +186,8 @@ impl<'a> Kind<'a> for &'a NatsStage {
 }
 
 impl Nats {
-    /// Turns an I/O error into a failure after which the stage retries. `action` is a verb such as `connect
-    /// to`.
+    /// Turns an I/O error into a failure after which the stage retries. `action` is a verb such as
+    /// `connect to`.
     fn failed(&self, action: &str, error: &io::Error) -> Failure {
         let reason = match error.kind() {
             ErrorKind::TimedOut | ErrorKind::WouldBlock => {

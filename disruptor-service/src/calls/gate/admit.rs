@@ -122,8 +122,6 @@ impl<R> Inner<R> {
     ) -> Result<Sequence, CallError> {
         let log = self.log.as_mut().ok_or(CallError::Closed)?;
         let published = log.try_publish_in_place(previous, calls, &mut self.last);
-        // `note_room` returns the result, and records if the log was full, so that refused callers retry
-        // soon.
         self.note_room(published)
     }
 
@@ -279,8 +277,8 @@ impl<R> Gate<R> {
         Ok(())
     }
 
-    /// Connects a client, in up to two calls. The first call has no `opening`: it makes `mailbox` the
-    /// client's only connection, and closes any earlier one. If the client needs a new session, a second call
+    /// Connects a client, in up to two steps. The first step has no `opening`: it makes `mailbox` the
+    /// client's only connection, and closes any earlier one. If the client needs a new session, a second step
     /// passes `opening`, and logs that entry to open the session.
     ///
     /// Returns the receipt of the log's last entry. The collector answers `request` once it has seen that
@@ -359,8 +357,8 @@ fn publish_with_hash<'a>(
     previous_time: &mut SystemTime,
     call: impl Iterator<Item = Message<'a>> + Clone,
 ) -> Result<Receipt, PublishError> {
-    // Give each call a different time from the previous one. The log takes consecutive events with equal
-    // times and ids such as `a` and `a/1` for one batch, but here they would be two separate calls.
+    // Give each call a different time from the previous one. If consecutive events have the same time, and
+    // ids such as `a` and `a/1`, the log reads them as one batch. Here they would be two separate calls.
     let time = now_other_than(*previous_time);
     let hashed_call = call.clone().map(|event| {
         // Set the id on the event itself. Publishing with an `IdempotencyKey` would overwrite `version`,

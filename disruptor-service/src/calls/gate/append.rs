@@ -74,8 +74,8 @@ impl<R> Gate<R> {
         let (kind, payload) = entry.encode();
         let mut message = message(&payload, entry.caller()).time(time);
         if let Entry::Hashes(Record { scheduled: Some(hash), .. }) = entry {
-            // The record's hash of which calls were scheduled or cancelled isn't in the payload. It goes into
-            // the event's field `version`, which older releases ignore.
+            // The hash of the scheduled and cancelled calls isn't in the payload. It goes into the event's
+            // field `version`, which older releases ignore.
             message = message.version(hash);
         }
         if let Some(kind) = kind {

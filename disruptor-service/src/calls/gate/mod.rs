@@ -130,7 +130,6 @@ impl<R> Inner<R> {
         let messages = (entries.iter().zip(&encoded))
             .map(|(entry, (kind, payload))| message(payload, entry.caller()).kind(kind.unwrap_or_default()));
         let published = self.log.as_mut().ok_or(CallError::Closed)?.try_publish_batch(messages);
-        // `note_room` remembers whether the log was full, for `retry_interval`.
         let receipt = self.note_room(published)?;
         // These entries can change a state, and so cancel scheduled calls. `append_scheduled` checks
         // `last_change` for that.
@@ -315,8 +314,8 @@ impl<R> Gate<R> {
     /// waiting. The collector must then run, so that it fails those callers.
     pub(crate) fn tend_callers(&self) -> bool {
         let mut inner = lock(&self.inner);
-        // Consecutive single calls share one *block*, which holds all their answers. Their timeouts start
-        // only when the block is sealed, after which no call can join it.
+        // Consecutive single calls share one *block*, which holds all their answers. Sealing the block starts
+        // their timeouts, unless a caller's wait has done so already.
         inner.callers.seal();
         inner.take_lost_receipt()
     }
