@@ -329,8 +329,8 @@ impl<D: Declaration> Service<D> {
                 reason: "the service hasn't failed, so it needs no restart".to_owned(),
             });
         }
-        // A handler that has crashed the process is kept from running again. The operator's restart lifts
-        // that ban.
+        // A handler that has crashed the process too often is kept from running again. The operator's restart
+        // lifts that ban.
         self.0.shared.signals.with_isolation(|it| it.allow_all());
         self.recover_after(&status, |commands| commands.restart = true)
     }
@@ -353,7 +353,8 @@ impl<D: Declaration> Service<D> {
         let before = self.live_status()?;
         // Clear an earlier snapshot's problem, because the wait below would report it as this one's.
         shared.update(|current| current.status.snapshot_problem = None);
-        // If saving a state has crashed the process, saves are banned. The operator's request lifts that ban.
+        // If saving a state has crashed the process too often, such saves are banned. The operator's request
+        // lifts that ban.
         shared.signals.with_isolation(|it| it.allow_snapshots());
         shared.command(|commands| commands.snapshot = true);
         // The request adds an entry to the log at `before.committed` or later. So the new snapshot includes
@@ -512,9 +513,9 @@ impl<D: Declaration> Service<D> {
             .map_err(|reason| Error::Rejected { reason })
     }
 
-    /// Stores the streams, and sets the phase to `Recovering`. It also clears two flags that last only until
-    /// an `attach`: `is_unreachable`, which keeps sessions from expiring, and `is_expected`, which makes
-    /// requests to a detached service wait instead of fail.
+    /// Stores the streams, and sets the phase to `Recovering`. It also clears the flags that `hold_sessions`
+    /// and `expect_start` have set: `is_unreachable`, which keeps sessions from expiring, and `is_expected`,
+    /// which makes blocking requests to a detached service wait instead of fail.
     fn enter_recovery(&self, streams: &Streams) {
         let shared = &self.0.shared;
         shared.signals.is_unreachable.set(false);

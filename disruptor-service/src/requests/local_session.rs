@@ -205,7 +205,8 @@ impl<D: Declaration> Inner<D> {
     /// Forgets the oldest unanswered call, which has got this outcome.
     fn finish_oldest_call(&mut self, shared: &Shared<D>, outcome: &Outcome<D::Reply>, max_calls: usize) {
         // A new connection needs `since`: a sequence of the log from before the remaining calls. This call's
-        // sequence will do, because the remaining calls follow this one in the log.
+        // sequence will do, because the remaining calls follow this one in the log, however early they were
+        // sent.
         if let Ok(answer) = outcome {
             self.hello.since = Some(answer.sequence);
         }

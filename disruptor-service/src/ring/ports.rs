@@ -6,8 +6,9 @@
 //!
 //! A worker has two kinds of timers. A *plain* timer calls `on_timer`. A *scheduled call* carries an input,
 //! which the leader writes to the log when it is due. To collect those inputs, the leader sends a *marker*, a
-//! slot without a log entry, through the ring. Each worker answers with an *offer*, a list of its due calls.
-//! A *tick* is a log entry that only advances the time.
+//! slot without a log entry, through the ring. Each worker that has due calls answers with an *offer*, a list
+//! of them. A *tick* is a log entry without an input. It advances the time, and so fires the plain timers
+//! that are due.
 
 use std::any::Any;
 use std::collections::VecDeque;

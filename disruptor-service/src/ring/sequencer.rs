@@ -2,8 +2,7 @@
 //!
 //! The *ports* are the data that this thread shares with the stages and the collector. An *identity* is an
 //! entry's caller and session. It is stored in the ports, and a slot holds only its index. A *tick* is a slot
-//! that has no input, but still fires the timers that are due. A *skipped* entry is one that is on the
-//! service's list of skipped inputs.
+//! that has no input, but still fires the timers that are due.
 
 use std::collections::HashMap;
 use std::ops::Range;

@@ -8,7 +8,7 @@
 //! serves both runs, each on its own ring.
 //!
 //! A *run* is one start of the service's ring and stages, which begins with a recovery. Its *collector* is
-//! the last stage, which answers calls and writes outputs.
+//! the built-in stage that answers calls and writes outputs. The effects run after it.
 
 use std::sync::Mutex;
 use std::time::Duration;

@@ -6,7 +6,7 @@
 //! A *run* is one start of the service's ring and stages. A *decision* lets later runs get past a failure: it
 //! skips an input, a timer or an effect, or accepts a divergence. Decisions are stored in a note of the log.
 //! The operator usually asks for one. But if a client's call emits an output that can't be stored, the leader
-//! skips that call by itself, which *refuses* the call.
+//! may skip that call by itself, which *refuses* the call.
 
 use std::time::{Duration, Instant};
 
@@ -245,8 +245,8 @@ fn is_allowed_by_operator<D: Declaration>(shared: &Shared<D>, failure: &Failure,
 /// Records a skip or an accepted divergence for this failure, if this replica may decide that now.
 /// `is_refused` says that the service may skip the call without the operator.
 ///
-/// After recording, it waits until the decision is replicated, or the service is told to stop. So `Ok`
-/// doesn't say that a decision was made.
+/// After recording, it waits until the decision is replicated, or the service is told to stop. It also
+/// returns `Ok` if it has recorded nothing.
 fn decide<D: Declaration>(
     shared: &Shared<D>,
     streams: &Streams,

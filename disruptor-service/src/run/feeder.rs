@@ -66,8 +66,8 @@ pub(super) struct Feeder<D: Declaration> {
     pub(super) snapshot_hashes: Arc<Mutex<SnapshotHashes>>,
     /// Hashes in the log before this sequence aren't compared, because a divergence there was accepted.
     pub(super) accepted_below: Sequence,
-    /// The first entry of this run that comes after every skipped call. Only calls from here on are reported
-    /// as checked: a standby may not have heard of a skip yet, and must then find the fault by its own check.
+    /// The first entry of this run that comes after every skip. Only calls from here on are reported as
+    /// checked: a standby may not have heard of a skip yet, and must then find the fault by its own check.
     pub(super) checked_from: Sequence,
     /// The calls that some effect skips.
     pub(super) skipped_effects: Vec<Sequence>,
@@ -355,8 +355,8 @@ impl<D: Declaration> Feeder<D> {
     }
 
     /// Returns true if the consumer's current entry may enter the ring before it is committed. Only the calls
-    /// of clients may, because other entries can take effect as soon as they are read. And they may only on
-    /// the live leader, so that a recovery never blames a crash on an entry that a new leader may replace.
+    /// of clients may, because other entries can take effect as soon as they are read. Only the live leader
+    /// runs ahead, so that a recovery never blames a crash on an entry that a new leader may replace.
     fn may_run_ahead(&self) -> Result<bool, Failure> {
         if self.replicate.word.is_none() || !self.handle.ports.is_live.get() {
             return Ok(false);

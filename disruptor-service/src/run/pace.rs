@@ -48,9 +48,7 @@ impl Pace {
     pub(super) fn next_turn(&mut self, role: Role, clock: impl FnOnce() -> Instant) -> Turn {
         let bulk = Turn { max_entries: BULK_ENTRIES, yields: false };
         match role {
-            // Small batches release their replies early, so callers send new calls while the stages work.
             Role::Live { has_effects: false } => Turn { max_entries: LIVE_ENTRIES, yields: false },
-            // An effect may write once for each batch, and a replay has a backlog, so both get large batches.
             Role::Live { has_effects: true } | Role::Replaying => bulk,
             Role::Standby => {
                 let now = clock();

@@ -1,6 +1,6 @@
 //! Starts a run: loads a snapshot, creates the stages, and starts the threads. A *run* lasts from a recovery
 //! until a failure or a stop. Its *ports* are the data that its stages share with the service's own threads.
-//! The `Decisions` are the operator's: which calls are skipped, and which divergence is accepted.
+//! The `Decisions` say which calls are skipped, and which divergence is accepted.
 //!
 //! A recovery trusts only the stored data, and the feeder replays the log as it would read new calls. Each
 //! kind of result has its own record of what has already left the service, so the replay repeats none:
@@ -352,8 +352,8 @@ impl<'a, D: Declaration> Recovery<'a, D> {
         }
     }
 
-    /// Returns the settings of the collector, the built-in last stage that releases replies and writes
-    /// outputs. `tail` has the newest stored outputs, with which it compares the replayed ones.
+    /// Returns the settings of the collector, the built-in stage that releases replies and writes outputs.
+    /// `tail` has the newest stored outputs, with which it compares the replayed ones.
     fn collector(&self, replies: Replies, clients: Clients<D::Reply>, tail: Tail) -> Setup<D::Reply> {
         // The outputs' sync may wait for `LINGER`, because a recovery rewrites any outputs that a crash
         // loses.
@@ -467,7 +467,8 @@ impl<'a, D: Declaration> Recovery<'a, D> {
     }
 
     /// Creates the sequencer, with which the feeder decodes the log's entries into the ring. `continued`
-    /// comes from the snapshot, and names the client whose calls the next entry may continue.
+    /// comes from the snapshot, and is the caller and session that the next call inherits if it doesn't name
+    /// its client.
     fn sequencer(&self, ports: &Arc<Ports>, continued: Identity) -> Sequencer<D> {
         let config = &self.shared.config;
         let skipped = self.decisions.skipped_inputs();

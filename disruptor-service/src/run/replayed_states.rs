@@ -30,8 +30,9 @@ use crate::stored::limits::Limits;
 /// The handlers may need the `stack_size` of their declaration. Pages that they don't touch cost nothing.
 const STACK_BYTES: usize = 64 << 20;
 
-/// A replay can start only at a baseline whose snapshot is stored. Only the leader stores snapshots, and it
-/// keeps two, so some of a standby's baselines may be unusable.
+/// How many baselines are remembered. Except at the start of the log, a replay needs the baseline's stored
+/// snapshot. Only the leader stores snapshots, and it keeps two, so some of a standby's baselines may be
+/// unusable.
 const KEPT_BASELINES: usize = 3;
 
 /// A point at which the hash of this run's states is known.
@@ -98,9 +99,9 @@ impl Replayer {
         target: &Target<'_, D>,
     ) -> Result<Vec<FrozenState>, Unreplayed> {
         // `guard.save` runs the replay, catches its panic, and lets the server trace a crash to it. The guard
-        // names no stage, because a replay runs all of them. Once a replay has crashed the process, the guard
-        // refuses further replays. The live stages then clone their states, so that the next crash is traced
-        // to a stage.
+        // names no stage, because a replay runs all of them. Once replays have crashed the process too often,
+        // the guard refuses further ones. The live stages then clone their states, so that the next crash is
+        // traced to a stage.
         let no_stage = "";
         let guard = target.shared.signals.guard(no_stage);
         let guarded_replay = || match guard.save(|| self.replay(target)) {

@@ -99,8 +99,8 @@ fn after_run<D: Declaration>(
 }
 
 /// Prepares the decisions for the next run, which say which inputs it skips. Returns them together with an
-/// `Attempt`, which records what the run starts with. If the run fails, `failed::wait` starts the next one
-/// once something in that record has changed.
+/// `Attempt`, which records what the run starts with. If the run fails, `failed::wait` uses that record to
+/// notice what has changed since.
 fn begin_attempt<D: Declaration>(
     shared: &Arc<Shared<D>>,
     streams: &Streams,
@@ -204,8 +204,8 @@ fn run_to_end<D: Declaration>(
         // a new main run does the rest.
         if let Some(effects) = run.set_aside_if_stuck() {
             run = start_main_run(shared, streams, run, effects);
-            // If the main run couldn't start, `run` is the failed side run. Skip `take_turn`, in which it
-            // could go live, because a side run writes no outputs.
+            // If the main run couldn't start, `run` is the failed side run. A side run writes no outputs, so
+            // it must not reach `take_turn`, in which it could go live.
             continue;
         }
         // Once the effects have caught up, one ordinary run replaces the two.

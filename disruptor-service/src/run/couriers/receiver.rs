@@ -25,7 +25,7 @@ use crate::stored::source::Source;
 const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How often a wait checks again. It must poll, because nothing wakes it when entries are lost, or when a
-/// backup's hold ends.
+/// backup's hold expires.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The longest time for which a backup holds the channels. The hold then ends even if the backup has died.
@@ -127,8 +127,8 @@ impl<'a, D: Declaration> Writer<'a, D> {
         self.wait_for(&receipt)
     }
 
-    /// Appends entries to the log, and returns the receipt of the last one. Retries while the log is busy, as
-    /// during a backup's hold.
+    /// Appends entries to the log, and returns the receipt of the last one. Retries while the gate answers
+    /// `Busy`, as during a backup's hold.
     fn append(&self, entries: &[Entry<'_>]) -> Result<Receipt, CallError> {
         self.poll(|| match self.shared.gate.append_for_channel(entries, self.arrived) {
             Err(CallError::Busy) => None,

@@ -174,9 +174,8 @@ impl OwnCalls {
         max_sleep: Duration,
     ) -> Result<Duration, Failure> {
         if changes.are_in_flight {
-            // Wait until the entries in flight are processed, because one may cancel the scheduled calls. New
-            // calls can't prolong this wait, because the gate holds back those that arrive after a scheduled
-            // call is due.
+            // Wait until the entries in flight are processed, because one may cancel the scheduled calls. The
+            // wait ends, because the gate holds back all calls that arrive after a scheduled call is due.
             return Ok(changes.wake_when_processed(leading, max_sleep));
         }
         // Without an answer yet, sleep. A worker wakes the supervisor when it answers.
@@ -244,8 +243,7 @@ impl OwnCalls {
     /// Returns how many scheduled calls may be written together: one if a call has been void since the last
     /// batch was chosen, and otherwise twice the last batch, but at least `MIN_BATCH_CALLS`.
     fn next_batch_size(&self, void_calls_so_far: i64) -> usize {
-        // A call is void if it was logged in vain: an earlier call of its batch has cancelled it, or has set
-        // an earlier timer. A batch of one has no earlier call, so its call can't be void.
+        // Only an earlier call of the same batch can make a call void, so a batch of one has no void call.
         let has_new_void_call = void_calls_so_far > self.void_calls;
         if has_new_void_call { 1 } else { (2 * self.batch_calls).max(MIN_BATCH_CALLS) }
     }

@@ -28,8 +28,8 @@ const MAX_PAUSE_NANOS: i64 = 1_000_000_000;
 pub(crate) struct SessionWriter {
     /// The receipt of the last closing entry, until it is processed or lost.
     closing: Option<Receipt>,
-    /// The time of the first attempt to log the next closing entries. Scheduled calls that were due by then
-    /// are logged first.
+    /// The time of the first attempt to log the next closing entries. Only the scheduled calls that were due
+    /// by then come before them.
     due_since: Option<Instant>,
     /// Acknowledgements for which the log had no room.
     received: Vec<u8>,

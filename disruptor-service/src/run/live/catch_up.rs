@@ -13,8 +13,8 @@
 //! replayed its log. Its *plan* is the manifest that it runs under, and is kept in its `Watch`.
 //! `RunError::Replan` makes the supervisor start another run, with a new plan. A run's *ports* are the data
 //! that its stages share with the service's threads. The *gate* admits entries to the log, and isn't one of
-//! the ring's gates. The *collector* is the built-in last stage. A *marker* is an empty slot of the ring,
-//! which makes the stages run.
+//! the ring's gates. The *collector* is the built-in stage that releases replies and outputs. A *marker* is
+//! an empty slot of the ring, which makes the stages run.
 
 use std::time::{Duration, Instant, SystemTime};
 
@@ -142,12 +142,9 @@ impl<D: Declaration> Run<D> {
         Ok(end)
     }
 
-    /// Makes the run live. The service's own entries, such as overdue timers, come before the first call. The
-    /// module's documentation gives the reasons for the order of the steps.
+    /// Makes the run live. The module's documentation gives the reasons for the order of the steps.
     fn go_live(&mut self) -> Result<(), RunError> {
         let end = self.log.next_sequence();
-        // The log must account for the stored outputs and snapshots. Then the manifest is stored and
-        // replicated, because the next entries depend on it.
         self.check_history(end)?;
         self.record_manifest(end)?;
         self.allow_own_entries(end);
@@ -180,8 +177,8 @@ impl<D: Declaration> Run<D> {
         let ports = &self.handle.ports;
         // Each open session gets a whole grace period to reconnect.
         lock(&ports.sessions).lead(nanos(SystemTime::now()), self.shared.config.grace_nanos());
-        // This logs the deliveries that receivers have confirmed. If a channel is full, it also makes the
-        // gate refuse clients' calls, so it must precede the first call.
+        // No receiver has confirmed a delivery yet, so this logs nothing. But if a channel is full, it makes
+        // the gate refuse clients' calls, so it must precede the first call.
         self.deliveries.write(&self.shared.gate, ports, self.shared.config.max_backlog);
         courier::start(&self.shared, ports).map_err(Failure::no_thread)?;
         Ok(())

@@ -60,8 +60,8 @@ impl<D: Declaration> Run<D> {
             return;
         }
         let work = ports.work.get();
-        // `commands.snapshot` is set by `Service::snapshot`, and to repeat a snapshot whose replay has
-        // failed.
+        // `commands.snapshot` is set by `Service::snapshot`, by a run that goes live with states that must be
+        // stored, and when a snapshot by replay has failed or was too slow.
         let is_wanted = self.is_snapshot_due(work) || lock(&shared.commands).snapshot;
         if is_wanted {
             self.log_snapshot_request(work);
