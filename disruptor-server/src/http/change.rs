@@ -96,8 +96,8 @@ fn change_definition(
     check_same_name(&definition, pipeline)?;
 
     let previous = find(app, pipeline)?.pipeline.spec().clone();
-    // This fails if the pipeline has been recreated or given another definition since `original`. The stages
-    // have `STOP_TIMEOUT` to finish their current events.
+    // This fails if someone else has recreated the pipeline since `original`, or has changed it to a
+    // definition other than this one. The stages have `STOP_TIMEOUT` to finish their current events.
     let hosted = app.pipelines.change(definition, original.as_ref(), STOP_TIMEOUT)?;
     let is_changed = *hosted.pipeline.spec() != previous;
     Ok(build!(PipelineDetails { changed: Some(is_changed), ..details_after_change(&hosted) }))

@@ -198,7 +198,6 @@ impl<R: AsyncRead + Unpin> AsyncRead for Input<R> {
         let mut metered = lock(&self.0);
         let before = into.filled().len();
         ready!(Pin::new(&mut metered.reader).poll_read(context, into))?;
-        // `count` sets the limit of the next read. It fails if a long request head exceeds the memory budget.
         Poll::Ready(metered.count(into.filled().len() - before))
     }
 }

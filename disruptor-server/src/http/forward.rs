@@ -150,7 +150,7 @@ fn service_in_charge(served_by: ServedBy, app: &App, pipeline: &str) -> Option<S
     }
 }
 
-/// Whether a request may be redirected to the leader, instead of being forwarded.
+/// Whether a request may be redirected to the leader, instead of being forwarded. `ServedBy` has the reasons.
 fn can_redirect(served_by: ServedBy, is_read: bool, headers: &HeaderMap) -> bool {
     match served_by {
         ServedBy::Any | ServedBy::Leader | ServedBy::LeaderIfAny => true,
@@ -304,7 +304,7 @@ impl Leader {
         if is_upgrade {
             headers.extend(select_headers(request.headers(), &upgrade::HEADERS));
         }
-        // This server uses TLS, so don't send the client's token on to the leader unencrypted.
+        // If this server uses TLS, don't send the client's token on to the leader unencrypted.
         let is_downgrade = app.settings().tls.is_some() && address.scheme_str() != Some("https");
         if is_downgrade && headers.contains_key(AUTHORIZATION) {
             let node = &self.node;

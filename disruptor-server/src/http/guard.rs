@@ -57,8 +57,8 @@ pub(super) fn admit(policy: &Policy, client: &Client, now: Instant, requests: u3
     client.allow(now, policy.limits.requests, requests)
 }
 
-/// Admits a request, and checks its head. Returns a warning for each part of the request that its route
-/// doesn't use, such as an unknown query parameter.
+/// Admits a request, and checks its head. Returns warnings about the parts of the request that will have no
+/// effect, such as an unknown query parameter.
 ///
 /// `client` is `None` if another server forwarded the request and has already admitted it. The token is stored
 /// in `access` even if the request is rejected, so that the log can name the token's holder.

@@ -34,8 +34,7 @@ pub(super) fn check_key(key: &str) -> Result<&str, ApiError> {
         let detail = "the Idempotency-Key must have 1 to 1,000 ASCII characters, and no spaces";
         return Err(ApiError::invalid_parameter(detail));
     }
-    // The server gives ids with these prefixes to the events that it publishes itself, such as timers. A
-    // client's key must not collide with those ids.
+    // A client's key must not collide with the ids that the server assigns itself.
     if let Some(reserved) = RESERVED.iter().find(|reserved| key.starts_with(**reserved)) {
         let detail = format!("an Idempotency-Key can't begin with `{reserved}`");
         return Err(ApiError::invalid_parameter(detail).help("add a prefix of your own"));

@@ -192,8 +192,8 @@ pub(super) async fn list(State(app): State<Shared>, access: Access) -> Response 
     app.pipelines.opened().await;
     let outages = app.outages();
     let mut by_name = BTreeMap::new();
-    // A replica is listed even while it is closed, as during a handover. So give every replica a placeholder
-    // status, which the next loop overwrites for those that are open.
+    // A replica is listed even while it is closed, as during a handover, and then shows its outage. So give
+    // every replica a placeholder status, which the next loop overwrites for those that are open.
     let replicas = app.cluster.as_ref().map(|cluster| cluster.replica_names()).unwrap_or_default();
     for name in replicas.into_iter().filter(|name| access.allows(&app, name)) {
         by_name.insert(name.clone(), closed_status(name));

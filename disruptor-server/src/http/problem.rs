@@ -65,8 +65,8 @@ impl ApiError {
         Self::new(StatusCode::SERVICE_UNAVAILABLE, detail).retry(Duration::from_secs(1))
     }
 
-    /// Creates one failure from the problems that were found with a pipeline's definition, or in applying it.
-    /// The failure joins their texts, has the help of the first, and also lists them all.
+    /// Creates one failure from several problems, such as those of a definition or of a pipeline that can't
+    /// be opened. The failure joins their texts, has the help of the first, and also lists them all.
     pub(crate) fn problems(status: StatusCode, mut problems: Vec<Problem>) -> Self {
         let detail = problems.iter().map(|problem| problem.text.as_str()).collect::<Vec<_>>().join("; ");
         let help = problems.first().and_then(|problem| problem.help.clone());

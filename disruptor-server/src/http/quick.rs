@@ -8,7 +8,7 @@
 //!
 //! A request is *logged* once its events have their sequences in the stream, even if they aren't synced yet.
 //! `queue` has the requests *in flight*, which have started, and whose responses haven't moved to `output`
-//! yet. `gather` makes the connections of one thread share their syncs. `repeats` lets a call to a service
+//! yet. `gather` makes the connections of one thread share their syncs. `repeat` lets a call to a service
 //! skip the parser and most checks, if an earlier call with the same HTTP head has passed them.
 
 #[cfg(any(test, feature = "_fuzzing"))]

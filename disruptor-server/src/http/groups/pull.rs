@@ -144,7 +144,6 @@ impl Page {
     /// within `timeout`.
     fn try_reserve(&mut self, size: usize, timeout: Duration) -> bool {
         let is_reserved = size <= self.memory.bytes();
-        // A small response needs no reservation here, so that it never waits behind large requests.
         if is_reserved || size <= UNRESERVED_BYTES {
             return true;
         }

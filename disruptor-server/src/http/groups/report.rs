@@ -15,7 +15,7 @@ use crate::http::problem::{ApiError, OtherResponses, json};
 const EXAMPLE: &str = r#"JSON such as {"sequences": [41, 42]}"#;
 
 /// Applies a report (an ack, an extension, a nack or a rejection) to these sequences. Returns the sequences
-/// that the group has ignored, because they are finished, are with another worker, or were never delivered.
+/// that the group has ignored, for example because their events are finished or were never delivered.
 type Call = dyn FnOnce(&Group, &[Sequence]) -> Result<Vec<Sequence>, GroupError> + Send;
 
 /// Applies a worker's report to its group, and responds with the sequences that the group has ignored.

@@ -90,8 +90,8 @@ struct Watched {
 
 impl Drop for Watched {
     fn drop(&mut self) {
-        // The handler hasn't read the whole body. Keep the rest, so that the server can read and discard it,
-        // and then use the connection for another request.
+        // Keep the unread rest for `take_dropped`. Once it is skipped, the connection can serve another
+        // request.
         if self.may_skip && self.unread.get() {
             *lock(&self.unread.0.dropped) = self.body.take();
         }

@@ -113,7 +113,7 @@ pub(super) async fn decode(
 }
 
 /// Returns the memory limit for the next attempt to decode a body: twice `limit`, or the body's size if that
-/// is more, but at most what is `available`. Returns `None` if `limit` is that high already.
+/// is more, but at most what is `available`. Returns `None` if `limit` already covers all that is available.
 fn raise_limit(limit: usize, body_bytes: usize, available: usize) -> Option<usize> {
     if limit >= available {
         return None;

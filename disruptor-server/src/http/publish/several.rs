@@ -114,7 +114,6 @@ async fn decode_all(
     let mut here = Vec::new();
     let mut elsewhere = Vec::new();
     for (pipeline, raw_events) in all {
-        // `Leader::find` returns `None` if this server publishes to the pipeline itself.
         if let Some(leader) = Leader::find(app, &pipeline, headers).await? {
             let text = array(body, &pipeline, raw_events)?;
             // Decode the events only to find a wrong one before anything is published. The leader gets the

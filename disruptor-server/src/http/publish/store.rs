@@ -24,7 +24,7 @@ const MAX_WAIT_SECONDS: f64 = 300.0;
 
 /// Publishes events, and waits until they are committed. If the query has `until`, this also waits for what
 /// that stage does with the event. `claim` keeps other requests from using this request's idempotency key.
-/// `on_logged` is called when the connection's next request may start.
+/// `on_logged` lets the connection's next request start early, and isn't called for a single producer.
 pub(super) async fn store(
     hosted: &Hosted,
     envelope: &Envelope,

@@ -9,7 +9,7 @@ use std::task::{Context, Poll};
 
 use disruptor_engine::{Cork, corked};
 
-/// The maximum number of turns for which a sync is delayed.
+/// The maximum number of turns for which a sync is delayed. It starts sooner if a turn brings no requests.
 const MAX_TURNS: u32 = 8;
 
 thread_local! {

@@ -1,7 +1,7 @@
 //! Reads the requests of the fast path into one buffer, within the memory budget.
 //!
 //! The fast path serves small requests without hyper. Once its input has *ended*, it sends the outstanding
-//! responses, and hands the connection and any unparsed bytes to hyper.
+//! responses. If unparsed bytes remain, it then hands them and the connection to hyper.
 
 use std::pin::pin;
 use std::task::{Context, Poll};

@@ -73,8 +73,7 @@ impl Output {
         }
     }
 
-    /// Adds an HTTP/1.1 response with the body `text` to the buffer. `now` only decides whether the cached
-    /// `date` header is renewed.
+    /// Adds an HTTP/1.1 response with the body `text` to the buffer.
     fn push_parts<'a>(
         &mut self,
         status: StatusCode,

@@ -66,8 +66,8 @@ impl Page {
     /// an error has ended the page, so that more events may follow.
     fn close(&mut self, is_cut_short: bool) -> Bytes {
         self.is_complete = true;
-        // `next` is where the client's next page begins. `next_sequence` is 0 until the consumer has begun to
-        // read, so keep it from lying before this page's start.
+        // `next` is where the client's next page begins, which must not be before this page's start.
+        // `next_sequence` is 0 until the consumer has begun to read.
         let next = self.reading.next_sequence().max(self.range.start);
         let has_more = is_cut_short && next < self.range.end;
         format!("],\"next\":{next},\"more\":{has_more}}}\n").into()

@@ -47,8 +47,8 @@ impl LastEvent {
         Err(replaced(name, self))
     }
 
-    /// Fails with 410 if the reader got the event from another pipeline with this name. A pipeline that was
-    /// restored from a backup of that one passes, if the backup includes the event.
+    /// Fails with 410 if the instance id shows that the reader got the event from another pipeline. A
+    /// pipeline that was restored from a backup of that one passes, if the backup includes the event.
     fn check_instance(self, name: &str, hosted: &Hosted) -> Result<(), ApiError> {
         let Some(instance) = self.instance else { return Ok(()) };
         if hosted.lacks(instance, self.sequence) { Err(replaced(name, self)) } else { Ok(()) }

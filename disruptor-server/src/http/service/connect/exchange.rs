@@ -87,7 +87,7 @@ pub(super) struct Exchange<'a> {
     requests: u64,
     outcomes: u64,
     ticks: Ticks,
-    /// For how long the client has sent nothing.
+    /// For how long the client has sent no request or, if it has a session, no bytes.
     for_requests: Wait,
     /// For how long the service has answered no call.
     for_service: Wait,
@@ -495,9 +495,9 @@ impl<'a> Exchange<'a> {
         self.peer.app.counters.count_answers(failure.status(), 1);
     }
 
-    /// Sends a heartbeat if one is due. `tick` is the time since the last tick. A heartbeat is the server's
-    /// sign of life, and a client with a session responds with its own. A client in a browser depends on
-    /// that, because the browser may throttle its timers, but still delivers messages.
+    /// Sends a heartbeat if one is due. `tick` is the timer's period. A heartbeat is the server's sign of
+    /// life, and a client with a session responds with its own. A client in a browser depends on that,
+    /// because the browser may throttle its timers, but still delivers messages.
     fn send_heartbeat(&mut self, tick: Duration, context: &mut Context<'_>) -> Result<(), End> {
         self.since_heartbeat += tick;
         // A heartbeat is due if the next tick would come later than a third of the allowed silence.

@@ -1,7 +1,7 @@
 //! Hands out a client's calls and queries, if they keep the protocol's order and the client's rate limit.
 //!
 //! A *message* is one WebSocket message, and holds any number of frames. A *request* is a frame with a call
-//! or a query. Only requests count towards the rate limit, which applies to each second.
+//! or a query. The rate limit is a number of requests per second, and other frames don't count.
 
 use std::fmt::Display;
 use std::pin::Pin;

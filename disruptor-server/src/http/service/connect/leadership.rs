@@ -1,4 +1,4 @@
-//! Ends a service's connections if no majority confirms that this server still leads.
+//! Ends a service's connections that have heartbeats, if no Raft majority confirms that this server leads.
 //!
 //! A leader that is cut off, or whose disk hangs, may be replaced without noticing. The new leader then gives
 //! each session a *grace period* in which its client must reconnect. If the old leader kept sending
@@ -16,8 +16,7 @@ use crate::services::ServiceHost;
 use crate::util::lock;
 
 /// Fails if this server has waited for a quarter of `silence` for a majority to confirm that it leads.
-/// `silence` is how long the connection may go without a sign of life, as `Silence::for_leadership` computes
-/// it. Without a Raft cluster, this always succeeds.
+/// `silence` comes from `Silence::for_leadership`. Without a Raft cluster, this always succeeds.
 ///
 /// Call this periodically, because it also starts the checks: one at a time, and at most ten per `silence`.
 /// All connections to the service share these checks.
@@ -51,9 +50,9 @@ pub(super) fn confirm(peer: &Peer, silence: Duration) -> Result<(), ApiError> {
 
 /// Asks a majority to confirm that this server leads, and records the result in the service's `leader_check`.
 async fn ask_majority(cluster: Arc<Cluster>, service: Arc<ServiceHost>, timeout: Duration) {
-    // `read_index` succeeds only if a majority confirms the leader, so the index itself isn't needed. It also
-    // succeeds if another server is that leader, so check this server's role too. A service that isn't
-    // replicated has no status.
+    // For a replicated service, `read_index` succeeds only if a majority confirms the leader. The index
+    // itself isn't needed. That leader may be another server, so check this server's role too. A service that
+    // isn't replicated has no status.
     let read = tokio::time::timeout(timeout, cluster.read_index(&service.name)).await;
     let leads = cluster.status(&service.name).is_none_or(|status| status.role == Role::Leader);
     let mut check = lock(&service.leader_check);
