@@ -248,8 +248,8 @@ impl OldFile {
     /// Returns what the file says was done about a dead letter, if anything.
     fn find(&self, letter: &DeadLetter<'_>) -> Option<Settlement> {
         if letter.time > self.written_at_latest {
-            // The letter is newer than the file, so the file can't mean this letter. That happens if the
-            // replica was replaced after the file was written, and its letters got new numbers.
+            // The letter is newer than the file, so the file can't mean this letter. Its number may still be
+            // in the file, if the replica was replaced since and its letters got new numbers.
             return None;
         }
         self.by_number.get(&letter.number).copied()

@@ -40,7 +40,7 @@ impl Sources {
         Ok(Self { directories: directories.to_vec(), addresses: found, is_local: false })
     }
 
-    /// Turns the allowlists off, as `disruptor run` needs.
+    /// Returns the sources for `disruptor run`, with `is_local` set.
     pub(crate) fn local(self) -> Self {
         Self { is_local: true, ..self }
     }

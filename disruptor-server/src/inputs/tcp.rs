@@ -103,7 +103,7 @@ fn address(input: &TcpInput, sources: &Sources) -> Result<SocketAddr, Problem> {
 fn run(input: &TcpInput, address: Result<SocketAddr, Problem>, feed: &Feed, account: &Account) {
     let progress = &feed.progress;
     let Some(listener) = bind(input, &address, progress) else { return progress.end() };
-    // Show the input as running. A failed attempt to listen has shown it as waiting.
+    // Show the input as running, in case a failed attempt to listen has shown it as waiting.
     progress.resume();
     if let Ok(address) = listener.local_addr() {
         progress.listens(address.to_string());
@@ -347,7 +347,6 @@ fn publish_with_responses(
 ) -> Result<(), Stop> {
     let skips_errors = true;
     for found in decoder {
-        // If the data isn't JSON, `with_formats` adds a hint about the other formats to the error.
         match found.map_err(reading::with_formats) {
             Ok(events) => {
                 for outcome in feed.publish(&events, None, skips_errors)? {

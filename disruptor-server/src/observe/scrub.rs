@@ -134,7 +134,7 @@ impl Record {
     /// Records the result of a pass that has read the whole stream, and decides when the next one is due.
     /// `other_files` is the result for the files beside the stream, such as the definition and Raft's files.
     fn add_pass(&mut self, pass: Pass, other_files: OtherFiles) {
-        // Any other result ends a series of failed passes. `Unreadable` is counted below as one more.
+        // Every result but `Unreadable` ends a series of failed passes.
         if !matches!(other_files, OtherFiles::Unreadable(_)) {
             self.failures = 0;
         }
@@ -489,8 +489,8 @@ impl Observer {
         let mut files = self.files_of_replica(name, since);
         if !matches!(files, OtherFiles::Intact) {
             // `begin_pass` has asked the replica to check its files, but a busy or restarted replica drops
-            // that request. So call it again. The returned scrub is dropped, because the stream needs no
-            // second reading.
+            // that request. So ask again. The returned scrub is dropped, because the stream needs no second
+            // reading.
             drop(self.begin_pass(name));
         }
         let deadline = Instant::now() + REPLICA_TIMEOUT;

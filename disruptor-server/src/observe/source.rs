@@ -120,8 +120,8 @@ fn sample_stage(
         lag: stage.lag,
         waiting: stage.waiting,
         latency: stage.latency.map(Duration::from_secs_f64),
-        // The supervisor's status counts a stage whose thread has exited as paused, and a paused stage raises
-        // no alert. But if that happens while the pipeline is running, it must raise one.
+        // `Reading::from` counts a stage whose thread has exited as paused, and a paused stage raises no
+        // alert. But a thread that exits while the pipeline is running must raise one.
         is_paused: false,
         ..supervised.as_ref().map(Reading::from).unwrap_or_default()
     };

@@ -28,8 +28,7 @@ pub(super) fn failure(service: &ServiceHost, route: Route<'_>, error: RequestErr
 /// Converts an error that the service itself has returned.
 fn call_failure(service: &ServiceHost, route: Route<'_>, error: CallError) -> ApiError {
     match error {
-        // The call may be in the log already, so it must not get a 503: clients would send it again even
-        // without an idempotency key.
+        // The call may be in the log already, so it must not get a 503.
         CallError::Timeout if route == Route::Call => unknown_outcome("no reply arrived before the timeout"),
         CallError::Interrupted { reason } if route == Route::Call => unknown_outcome(&reason),
         // These two arms are for queries, which change nothing, and are safe to repeat.

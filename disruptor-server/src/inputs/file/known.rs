@@ -2,8 +2,8 @@
 //!
 //! A `Known` stands for a file's content, which may move to another name or inode when a log is rotated. An
 //! `Entry` is a file that the current scan has found. A *fingerprint* is the length of some content, with
-//! checksums of its first and last bytes. The *first release* is this program's first release, whose stored
-//! positions lack several fields.
+//! checksums of its first and last bytes. The positions that this program's *first release* stored lack
+//! several fields.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::io;

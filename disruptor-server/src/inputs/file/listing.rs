@@ -330,9 +330,9 @@ impl Selector {
         directories
     }
 
-    /// Whether a directory belongs to another program, because it or its parent has a current log file with a
-    /// name that matches the input's path. For the input `/logs/a/app.log`, the file `/logs/b/app.log` makes
-    /// `/logs/b` and `/logs/b/old` foreign.
+    /// Whether a directory belongs to another program, because it or its parent has a current log file that
+    /// is named like the input's, but isn't in the input's directory. For the input `/logs/a/app.log`, the
+    /// file `/logs/b/app.log` makes `/logs/b` and `/logs/b/old` foreign.
     fn is_foreign(&self, directory: &Path) -> bool {
         let directory_and_parent = directory.ancestors().take(2);
         for candidate in directory_and_parent {

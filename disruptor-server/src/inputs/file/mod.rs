@@ -65,7 +65,8 @@ impl Kind for FileInput {
     }
 }
 
-/// Fails unless `path` ends in a file name, which may be a glob pattern such as `orders-*.csv`.
+/// Fails unless `path` ends in a valid file name or glob pattern, such as `orders-*.csv`, and has no pattern
+/// in its directory.
 fn check_path(path: &Path) -> Result<(), &'static str> {
     let name = path.file_name().and_then(|name| name.to_str()).ok_or("the path has no file name")?;
     Pattern::new(name).map_err(|error| error.msg)?;

@@ -1,8 +1,8 @@
 //! The alerts about the server, its cluster, and whole pipelines.
 //!
 //! Each function is a *rule*: it turns something that was observed into a `Finding`, from which an alert is
-//! made. `Finding::of` sets the pipeline that the finding is about. `with_key` makes several findings of one
-//! kind separate alerts, each with its own start time.
+//! made. `Finding::of` sets the pipeline that the finding is about. `with_key` tells several findings of one
+//! kind apart, so that each keeps its own start time.
 
 use std::path::Path;
 use std::time::SystemTime;
@@ -230,7 +230,7 @@ pub(super) fn input(input: &InputStatus, skipped: u64) -> Option<Finding> {
         _ => return None,
     };
     finding.alert.events = (skipped > 0).then_some(skipped);
-    // The input's name goes into the alert's field `stage`, so that each input has its own alert.
+    // The input's name goes into the alert's field `stage`, which tells it from the other inputs' alerts.
     Some(finding.in_stage(&input.name))
 }
 

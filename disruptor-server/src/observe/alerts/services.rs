@@ -95,7 +95,6 @@ fn warning(ServiceWarning { stage, reason, count, .. }: &ServiceWarning) -> Find
     let help = "The service keeps running. Correct its program, and deploy the new build.";
     let mut finding = Finding::new(AlertLevel::Warning, AlertKind::Failing, capitalize(reason), help);
     finding.alert.stage.clone_from(stage);
-    // The key tells this alert from those of the stage's other warnings, so each keeps its start time.
     finding.with_events(*count).with_key(reason)
 }
 

@@ -23,9 +23,8 @@ impl Ticks {
         Self(interval)
     }
 
-    /// If a tick is due, returns the timer's period, which the caller counts as the time that has passed.
-    /// After a late tick, that is less than the real time, so a slow server doesn't make its clients time
-    /// out.
+    /// If a tick is due, returns the timer's period. The caller counts that as the time that has passed, even
+    /// if the tick is late.
     pub(super) fn poll(&mut self, context: &mut Context<'_>) -> Option<Duration> {
         if self.0.poll_tick(context).is_ready() { Some(self.0.period()) } else { None }
     }

@@ -301,7 +301,7 @@ fn refuse_text() -> ApiError {
 /// Returns why the connection ends after the library has failed to receive a message.
 fn explain_read_error(peer: &Peer, error: Error) -> End {
     let failure = match error {
-        // The library checks only text for valid UTF-8, so the client has sent text.
+        // The client has sent a text message or a close reason that isn't valid UTF-8.
         Error::Utf8(_) => refuse_text(),
         Error::Capacity(_) => {
             let detail = format!("a message has more than {} bytes", peer.max_message_bytes());

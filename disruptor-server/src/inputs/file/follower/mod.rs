@@ -296,8 +296,8 @@ impl Follower {
         Ok(Pass::Complete)
     }
 
-    /// Finds the input's files, including the open ones in `held`. Returns `None` if files were renamed or
-    /// truncated during the scan.
+    /// Finds the input's files, including the open ones in `held`. Returns `None` if files were added,
+    /// removed, renamed or truncated meanwhile, so that the scan must be repeated.
     fn scan_files(&mut self, held: &[Entry]) -> Result<Option<Scan>, Stop> {
         // `waits` says whether to wait for missing or unfinished files, which `disruptor run` (`is_local`)
         // doesn't do.

@@ -140,7 +140,8 @@ impl Follower {
         let has_invalid_content = blocked.version.is_some();
         self.blocked.insert(number, blocked);
         self.known(number).is_invalid |= has_invalid_content;
-        // No position has moved, but the end of the scan stores only if `has_advanced` is set too.
+        // The end of the scan stores only if `has_advanced` is set too, so set it even if no position has
+        // moved.
         self.has_advanced = true;
         self.is_store_due = true;
     }

@@ -114,7 +114,6 @@ impl Follower {
         // Older files may have been removed on purpose, so the warning ends once a newer file is found.
         let newest = self.known.files.last()?;
         // `is_elsewhere` means that a new leader has stopped waiting for a file that it never had.
-        // `inherited` lists the files that another server may have read, and that this one hasn't found.
         let is_missing_here = newest.is_elsewhere && self.inherited.contains(&newest.number);
         if !is_missing_here {
             return None;

@@ -322,8 +322,7 @@ impl Matcher<'_> {
     }
 
     /// Matches the entry at `index` to the known file at `at`, so that reading resumes in that entry at the
-    /// stored position. If the entry's name is unrelated to the known file's, this tells the user that the
-    /// entry's beginning is skipped.
+    /// stored position. If that skips published events, and the two names are unrelated, this tells the user.
     fn continue_in(&mut self, at: usize, index: usize) -> io::Result<()> {
         let known = &self.all.files[at];
         let entry = &self.entries[index];

@@ -428,8 +428,8 @@ impl Matcher<'_> {
     }
 
     /// Returns the indices of the entries that are still to be matched, with originals before their possible
-    /// copies. Held and empty entries aren't included. Nor are files that predate the input, which this also
-    /// records as left out.
+    /// copies. Held and empty entries aren't included. Nor are the rotated files in the input's very first
+    /// scan, which this records as left out.
     fn unmatched(&mut self) -> io::Result<Vec<usize>> {
         let mut queue = Vec::new();
         for index in 0..self.entries.len() {
