@@ -235,7 +235,6 @@ impl<'a, D: Declaration> World<'a, D> {
     fn fail_over(&mut self, behind_nanos: u64, report: &mut Report) -> Result<(), Found> {
         report.failovers += 1;
         report.restarts += 1;
-        // The old leader is dropped, and `joined` takes the standby's place.
         let joined = self.restart()?;
         self.leader = std::mem::replace(&mut self.standby, joined);
         self.clock = self.clock.saturating_sub(behind_nanos);

@@ -1,8 +1,9 @@
 //! One worker's part of a snapshot, and the check that its state reads back.
 //!
-//! A *worker* runs a stateful stage, or one shard of it. Beside its live state, it keeps `initial`, a copy of
-//! the state from before it started. Saved states are checked by loading them into a clone of `initial`. The
-//! checks' error texts lack a subject, because the caller puts the stage's name in front.
+//! A stateful stage has one *worker*, or several if it is sharded. Beside its live state, a worker keeps
+//! `initial`, a copy of the state from before it started. Saved states are checked by loading them into a
+//! clone of `initial`. The checks' error texts lack a subject, because the caller puts the stage's name in
+//! front.
 
 use disruptor_engine::fields::Fields;
 use disruptor_journal::BoxError;

@@ -287,7 +287,6 @@ impl<D: Declaration> Effect<D> {
     /// new position survives a crash of this process.
     #[inline]
     fn advance(&mut self, next: Sequence, stores_position: bool) -> HandlerResult {
-        // The handler may only have buffered its work so far, so a crash must repeat the batch's calls.
         if self.is_in_batch {
             return Ok(());
         }

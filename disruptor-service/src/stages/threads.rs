@@ -145,8 +145,8 @@ fn cores_of_other_threads(placement: &Placement, layout: Layout, threads: usize)
 fn feeder_host(name: &str, core: Option<usize>, words: Vec<usize>) -> (Host, Sender<HostWork>) {
     let (sender, receiver) = channel::<HostWork>();
     let work = Box::new(move |guests: &mut Guests<'_>| {
-        // `work` is the feeder's loop, and `guests` are the stages that it runs. If the service fails to
-        // start, the sender is dropped, and the thread ends.
+        // `work` is the feeder's loop, and `guests` are the stages that it runs. If the run fails to start,
+        // the sender is dropped, and the thread ends.
         if let Ok(work) = receiver.recv() {
             work(guests);
         }

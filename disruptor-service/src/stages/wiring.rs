@@ -34,7 +34,7 @@ use crate::stored::codec;
 use crate::stored::manifest::Stage;
 use crate::stored::timers::Timers;
 
-/// A worker of a live run checks its initial state for changes only if that state has at most this size,
+/// Between batches, a worker checks its initial state for changes only if that state has at most this size,
 /// because the worker must pause to serialize the state for each check.
 const MAX_WATCHED_BYTES: usize = 64 << 10;
 
@@ -187,7 +187,7 @@ impl<D: Declaration> Wiring<D> {
         stateful
     }
 
-    /// Clones a worker's initial state, and records how long that took. If cloning is slow, snapshots get
+    /// Clones a worker's initial state, and records how long that took. If cloning is slow, snapshots may get
     /// their states by replaying the log instead of cloning the live states.
     fn clone_initial_state<S: State>(&self, state: &S) -> Arc<Mutex<S>> {
         let started = Instant::now();

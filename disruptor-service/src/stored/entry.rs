@@ -1,7 +1,7 @@
 //! The entries of a service's log. `docs/reference/formats.md` specifies them.
 //!
 //! Each entry is an event of the log's stream. An event has a payload, and an *envelope* of optional
-//! *fields*: `id`, `kind`, `key`, `causation` and `version`.
+//! *fields*. The entries use `id`, `kind`, `key`, `causation` and `version`.
 
 use std::fmt::Write;
 

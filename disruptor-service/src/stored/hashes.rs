@@ -121,8 +121,6 @@ impl Hashes {
     /// Creates a record for the next entries that need one, at most `max_entries`, and passes it to `write`.
     /// Returns whether `write` has written it. If not, the entries still need a record.
     pub(crate) fn record(&mut self, max_entries: usize, write: impl FnOnce(Record<'_>) -> bool) -> bool {
-        // Begin after the records that this replica has written (`recorded`) or has read from the log
-        // (`first`).
         let from = self.recorded.max(self.first);
         let to = from + self.unrecorded().min(max_entries) as Sequence;
         let bytes = self.encode_record(from..to);

@@ -5,7 +5,7 @@
 //! stream, and skip writing all outputs up to and including it.
 //!
 //! The two numbers together are the output's `Cause`, and `causation` is a field of the event's envelope. A
-//! new output is *staged*, which means buffered until the next `flush`, and has nothing to do with a
+//! new output is *staged*: it is buffered until the next `flush`. That word has nothing to do with a
 //! pipeline's stages. The *tail* is the newest stored outputs, which a replay compares with the outputs that
 //! it produces.
 

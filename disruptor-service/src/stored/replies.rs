@@ -35,7 +35,6 @@ impl Replies {
     }
 
     fn bytes_of(&self, span: Span) -> impl Iterator<Item = u8> {
-        // Subtracting the removed bytes turns the offset into an index of `bytes`.
         self.bytes.range(span.offset - self.removed..).take(span.length).copied()
     }
 

@@ -1,9 +1,9 @@
 //! The pending timers of a worker. A *plain* timer calls `on_timer`. A *scheduled call* carries an input,
 //! which the leader writes to the log when the timer is due.
 //!
-//! A plain timer fires at the first entry of the log whose time has reached its due time. A *tick* is an
-//! entry that the leader writes only to advance the time. A scheduled call *arrives* when its entry reaches
-//! the worker.
+//! A plain timer fires at the first entry of the log whose time has reached its due time, but it waits for
+//! the worker's earlier scheduled calls. A scheduled call *arrives* when its entry reaches the worker. A
+//! *tick* is an entry that the leader writes only to advance the time.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -134,7 +134,7 @@ impl Admission<'_> {
     }
 
     /// Returns the old `types` that the new type must be able to read. Usually these are all of them. If the
-    /// build rolls back to a type in the history, only the types before that one may need a check.
+    /// build rolls back to a type in the history, it may be enough to check the types before that one.
     fn types_to_compare<'t>(&self, new: &NewType<'_>, types: &'t mut [Written]) -> &'t mut [Written] {
         // With `JudgedByData`, the types after the rollback's target needn't be compared: during recovery,
         // the sequencer decodes the log, and stops at a value that the build can't read. That doesn't work

@@ -173,7 +173,7 @@ impl Form {
         }
     }
 
-    /// Returns true if no value can fit the form, because only one of its `const` and its `type` is null.
+    /// Returns true if the form has a `const`, and exactly one of its `const` and its `type` is null.
     fn disagrees_about_null(&self) -> bool {
         let Some(constant) = self.keywords.get("const") else { return false };
         let has_null_type = self.kind() == "null";
@@ -345,7 +345,7 @@ impl Buffered {
     /// Once a flag is set, it stays set for everything nested inside.
     fn inside(self, form: &Form, olds: &[Form], news: &[Form]) -> Self {
         // Serde buffers the content of an enum that is untagged, or whose tag is the value of a field. The
-        // counterpart has the same tag, so `has_tag_field` applies to both types.
+        // counterpart is assumed to have the same tag, so `has_tag_field` applies to both types.
         let has_tag_field = form.name_from_tag().is_some();
         Self {
             old: self.old || has_tag_field || is_untagged(olds),
@@ -604,8 +604,8 @@ impl Comparison<'_> {
     /// Compares the fields of two structs, or the keys and values of two maps. It first checks for two
     /// changes that break the object as a whole.
     fn objects(&mut self, old: &Form, new: &Form, path: &str, buffered: Buffered) {
-        // The object has moved into an enum whose content serde buffers. That buffer can't produce integer
-        // keys.
+        // True if the object has moved into an enum whose content serde buffers. That buffer can't produce
+        // integer keys.
         let becomes_buffered = buffered.new && !buffered.old;
         // The pattern for integer keys is `^\d+$`, or `^-?\d+$` if they are signed.
         let has_integer_keys = new.entries("patternProperties").any(|(key, _)| key.ends_with(r"\d+$"));

@@ -296,7 +296,6 @@ impl<'de> MapAccess<'de> for Parts<'_> {
 
     fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, Node> {
         self.next += 1;
-        // The map has a single key, the name of the target field.
         if self.next == 1 { self.name(seed).map(Some) } else { Ok(None) }
     }
 
