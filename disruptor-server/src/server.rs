@@ -148,7 +148,7 @@ impl Server {
     fn reload_settings(&self) -> Result<Config, Error> {
         let Running { app, builder, .. } = self.running();
         let (config, kinds) = read_config(builder)?;
-        // Without tokens, anyone who can reach the address would have access. Only loopback allows that.
+        // Without tokens, anyone who can reach the address has access. That is allowed only on loopback.
         if !self.address.ip().is_loopback() && config.server.tokens.is_empty() {
             return Err(Error::Open { address: self.address.to_string() });
         }
@@ -253,7 +253,6 @@ impl Running {
             service.backend.stop();
         }
         busy.extend(app.pipelines.close(left()));
-        // This sends the last spans.
         drop(traces);
         runtime.shutdown_background();
         if !busy.is_empty() {

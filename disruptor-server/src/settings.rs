@@ -153,8 +153,8 @@ pub(crate) struct ServerParts {
 }
 
 impl ServerTable {
-    /// Distributes the table's keys over the three types. `options.defaults` is left empty, because it comes
-    /// from the file's table `defaults`.
+    /// Distributes the table's keys over the three types. `options.defaults` is left empty, because it isn't
+    /// part of this table.
     pub(crate) fn split(self) -> ServerParts {
         let Self {
             bind,

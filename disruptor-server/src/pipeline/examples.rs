@@ -51,7 +51,6 @@ pub(crate) fn run_examples(
     kinds: &StageKinds,
     directory: &Path,
 ) -> Result<Vec<ExampleResult>, Vec<Problem>> {
-    // In a dry run, the stages with side effects are replaced by stages that pass every event on.
     let kinds = kinds.dry_run();
     Pipeline::validate(definition, &kinds)?;
     let mut results = Vec::new();

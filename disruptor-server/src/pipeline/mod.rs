@@ -153,7 +153,6 @@ impl Pipeline {
             ));
         }
         let pipeline = Self::assemble(directory, definition, plan, stored, kinds, stream)?;
-        // Start the inputs, and the stages unless an operator has stopped them.
         pipeline.resume();
         Ok(pipeline)
     }
@@ -182,7 +181,7 @@ impl Pipeline {
         // The pipeline must open even if its oldest segment is unreadable. This value is only for reporting.
         let first_at_opening = stream.first_sequence().unwrap_or(0);
         store_definition(directory, before.as_ref(), &definition)?;
-        // The record of the process's crashes in this pipeline. It doesn't apply to a new definition.
+        // Crashes of the process under an earlier definition don't count for a new one.
         let crashes = kinds.stages.crashes.of(&definition.name);
         if before.as_ref() != Some(&definition) {
             crashes.forget();

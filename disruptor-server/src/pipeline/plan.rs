@@ -91,8 +91,8 @@ impl Plan {
         self.view_of(self.flow.before(stage).chain(Some(stage)))
     }
 
-    /// Returns a view, which applies filters and maps to an event in order. It has those of the named stages
-    /// that are filters or maps.
+    /// Returns a view of the filters and maps among the named stages. A view applies them to an event in
+    /// order.
     fn view_of<'a>(&self, names: impl Iterator<Item = &'a str>) -> View {
         View::new(names.filter_map(|name| self.pure.get(name).cloned()).collect())
     }
@@ -135,7 +135,7 @@ fn own_options(definition: &Definition, flow: &Flow) -> Options {
     if let Some(size) = definition.max_event {
         options = options.max_event(size.0 as usize);
     }
-    // Each stage is a named consumer of the stream, which makes it wait for its upstream stages.
+    // Each stage is a named consumer of the stream. The order makes it wait for its upstream stages.
     if let Some(order) = flow.consumers() {
         options = options.order(order);
     }

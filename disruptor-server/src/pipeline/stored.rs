@@ -22,7 +22,7 @@ const PREVIOUS: &str = "previous.json";
 /// A definition contains secrets, so only the owner may read its file.
 const DEFINITION_MODE: u32 = 0o600;
 
-/// Reads the stored definition, and verifies its checksum. A mismatch is the error `InvalidData`.
+/// Reads the stored definition. Fails if the file can't be read or parsed, or doesn't match its checksum.
 pub(crate) fn read_definition(directory: &Path) -> Result<api::Definition, Vec<api::Problem>> {
     let help = "correct or restore this file, or make the server's user its owner; the pipeline's events are \
                 intact";
@@ -75,7 +75,6 @@ pub(crate) fn write_definition(directory: &Path, definition: &api::Definition) -
         finish_earlier_write(&path)?;
     } else {
         files::replace_with_mode(&path, &new_bytes, DEFINITION_MODE)?;
-        // Keep the old modification time if the definition itself hasn't changed.
         old.keep_time_if_same(&path, &new_bytes)?;
     }
     // The witness is an empty file that lets `check_definition_exists` notice a lost definition.

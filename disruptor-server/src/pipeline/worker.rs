@@ -181,7 +181,7 @@ impl Stage {
 
     /// Reserves memory for the handler's copy of an event, and counts it in `batch_bytes`. Returns false if
     /// the memory isn't available at once. The event must then wait for the next batch. If the batch is
-    /// empty, this blocks until it has the memory for that next batch, and still returns false.
+    /// empty, this first blocks until it has the memory for that next batch, or the stage is told to stop.
     #[inline]
     fn make_room(&mut self, event_bytes: usize, stopper: &Stopper) -> bool {
         let needed = self.batch_bytes + event_bytes + EVENT_OVERHEAD_BYTES;

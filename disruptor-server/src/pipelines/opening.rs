@@ -215,7 +215,7 @@ impl Pipelines {
             return;
         }
         tracing::debug!(pipeline = name, "a pipeline is needed before its turn to be opened");
-        // Both arms block, and the caller may be an async task. Without a claim, another thread was first.
+        // Both arms block, and the caller may be an async task. `None` means that another thread was first.
         run_blocking(|| match self.unopened.claim(Some(name)) {
             Some(claim) => self.open_claimed(claim),
             None => self.unopened.wait_while(|claimed| claimed.contains(name)),

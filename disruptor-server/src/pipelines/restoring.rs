@@ -226,8 +226,8 @@ impl Pipelines {
         let replicated = opened.and_then(|local| self.replicate_restored(local, &definition));
         match &replicated {
             Ok(_) => self.end_restore(&name),
-            // Despite its name, `finish_restore` only queues the pipeline. The cluster keeps trying to
-            // convert it, also after a restart.
+            // `finish_restore` only queues the pipeline. The cluster keeps trying to convert it, also after a
+            // restart.
             Err(_) => cluster.finish_restore(definition),
         }
         replicated

@@ -18,7 +18,7 @@ pub(super) struct Formats<D: Declaration> {
     parse: Parse<D::Input>,
     pub(super) syntax: Syntax,
     pub(super) show: Show<D::Reply>,
-    /// The conversions for binary calls, which use postcard. `None` if the user has given own conversions,
+    /// The conversions for binary calls, which use postcard. `None` if the user supplies custom conversions,
     /// because the service's types may then lack serde's traits.
     pub(super) binary: Option<BinaryFormat<D>>,
 }

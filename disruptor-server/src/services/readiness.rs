@@ -32,7 +32,7 @@ impl ServiceHost {
     fn readiness_after_failure(&self, kind: FailureKind, leads: bool) -> Readiness {
         let reason = || self.backend.status().failure.map(|it| it.to_string()).unwrap_or_default();
         match kind {
-            // A diverged replica is barred until its divergence has been accepted, which sets `may_lead`.
+            // A diverged replica is barred. `may_lead` turns true once the divergence has been accepted.
             FailureKind::Diverged if !self.backend.may_lead() => Readiness::Barred(reason()),
             // A leader whose effect has failed keeps the leadership. The effect would fail on the next leader
             // too, so the leadership would move endlessly.

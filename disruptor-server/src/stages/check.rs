@@ -32,8 +32,8 @@ impl<'a> Check<'a> {
         self.problems.push(Problem::new(text).at(pointer).help(help).code(Code::NotAllowed));
     }
 
-    /// Returns what the operator allows. Returns `None` in a dry run, whose stages have no side effects, and
-    /// so need no permissions.
+    /// Returns what the operator allows, or `None` in a dry run. Everything is allowed there, because the
+    /// stages that need permissions don't run.
     pub(super) fn permissions(&self) -> Option<&'a Permissions> {
         if self.environment.is_dry_run { None } else { Some(&self.environment.permissions) }
     }

@@ -76,8 +76,8 @@ impl CrashGuard {
     ) -> Result<T, Failure> {
         let Some(open) = &self.open else { return run() };
         let place = Place { id: self.id, sequence };
-        // `crashes` counts the crashes in a row before this process. It is 0 after a clean stop, but the
-        // stage may still have a verdict from an earlier crash.
+        // `crashes` counts the crashes in a row before this process. Even if a clean stop has reset it to 0,
+        // the stage may still have a verdict from an earlier crash.
         let follows_crash = open.crashes > 0 || self.suspect.get().is_some();
         // Both guards last until `run` returns. If the process is killed meanwhile, the marker tells the next
         // process this place. On a fatal signal, the attribution makes the signal handler record it.
@@ -123,8 +123,8 @@ impl CrashGuard {
             // saving a snapshot. The retry of that activity comes later.
             let is_retry_of_crash = record.place == place;
             if is_retry_of_crash {
-                // `mark_suspect` waits until this stage can run alone, so that another crash has only one
-                // possible cause. If the process survives, dropping the marker clears the stage's verdict.
+                // `mark_suspect` waits for a limited time to run this stage alone, so that another crash has
+                // only one possible cause. If the process survives, dropping the marker clears the verdict.
                 self.suspect.set(None);
                 return Ok(Some(open.mark_suspect(place, stopper)));
             }
@@ -141,8 +141,8 @@ impl CrashGuard {
         let needs_marker = match open.crashes {
             0 => false,
             1 => is_in_backlog && earlier_tasks < MAX_MARKED_EVENTS,
-            // Mark the first `MIN_MARKED_EVENTS` in any case. On a replica, the backlog may not have been
-            // committed yet when the stage started, so `backlog_end` may be too low.
+            // On a replica, the backlog may not have been committed yet when the stage started, so
+            // `backlog_end` may be too low.
             _ => is_in_backlog || earlier_tasks < MIN_MARKED_EVENTS,
         };
         if needs_marker { Some(open.mark(place, stopper)) } else { None }

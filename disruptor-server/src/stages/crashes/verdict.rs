@@ -5,8 +5,9 @@
 //! kills therefore only halt the stage, so no event is lost.
 //!
 //! A *kill* is any crash for which no stage has recorded a fatal signal. A `Place` is a stage and the event
-//! or activity that it was at. Stages record their places only after a first crash, so the list of running
-//! stages, `Crash::marked`, is usually empty for that crash.
+//! or activity that it was at. The list of running stages, `Crash::marked`, comes from the *markers* that
+//! stages write before their work. They write those only after a crash, so the list is usually empty for the
+//! first crash.
 
 use std::cmp::Ordering;
 
@@ -111,7 +112,7 @@ fn judge_signal(records: &mut Vec<Record>, fatal: Place, running: &[Place], now:
     let mut culprit = carry_over(records, fatal, now);
     culprit.signals += 1;
     culprit.stage_signals += 1;
-    // An empty list doesn't count as alone, because it only shows that no stage was recording its place.
+    // An empty list doesn't count as alone, because it only shows that no stage was writing markers.
     let ran_alone = *running == [fatal];
     culprit.verdict = verdict_on_culprit(&culprit, ran_alone);
     records.push(culprit);

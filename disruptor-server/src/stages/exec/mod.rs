@@ -114,7 +114,6 @@ impl Exec {
             None => {
                 let started = Program::start(&self.stage.program, &self.command)?;
                 let program = self.program.insert(started);
-                // `starts_slowly` is set once the program has printed what may have been a late banner.
                 let waits_full_timeout = self.starts_slowly;
                 let limit = if waits_full_timeout { self.stage.timeout.0 } else { USUAL_START_TIME };
                 program.skip_banner(limit, waits_full_timeout)?;
@@ -153,7 +152,7 @@ impl Exec {
         // Dropping the `Program` stops it.
         self.program = None;
         match trouble {
-            // The program couldn't start, or hasn't read the events.
+            // The current events aren't the cause, for example because the program hasn't read them.
             Trouble::Broken(reason) => Failure::Wait(reason),
             // The first SIGTERM since the last response probably comes from a service manager, such as
             // systemd, and not from an event.

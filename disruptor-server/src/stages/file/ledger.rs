@@ -186,7 +186,6 @@ impl Ledger {
         let newest_first = entries.into_iter().rev();
         for entry in newest_first {
             let owns_newer_file = !own.is_empty();
-            // `is_private` means that no other stage uses the directory.
             let is_probably_own = owns_newer_file || self.location.is_private;
             // If retention has removed the file's first event, the stream can't tell, so go by the guess.
             let is_own = is_in_stream(&entry.first)?.unwrap_or(is_probably_own);
@@ -231,7 +230,7 @@ impl Ledger {
     /// Returns the files that an earlier release, which kept no ledger, may have written for this stage.
     /// Returns no files if they may belong to another stage.
     fn files_of_earlier_release(&self) -> io::Result<Vec<Entry>> {
-        // The stages of replicated pipelines keep their ledgers beside their files, as
+        // A replicated pipeline's stage with a configured `directory` keeps its ledger beside its files, as
         // `.PIPELINE.STAGE.ledger`.
         let is_ledger = |name: &String| name.starts_with('.') && name.ends_with(".ledger");
         let has_other_ledger = self.names()?.iter().any(is_ledger);

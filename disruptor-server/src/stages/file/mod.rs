@@ -316,8 +316,8 @@ impl Handler for Files {
 
     fn is_full(&self) -> bool {
         let length = self.current.as_ref().map_or(0, |current| current.length);
-        // A batch must fit the room left in the current file. If that file is full, the batch goes to a new
-        // file, and has all of its room.
+        // A batch ends once it fills the room left in the current file. If that file is full already, the
+        // batch goes to a new file, and has all of its room.
         let room = if length < self.rotate_bytes { self.rotate_bytes - length } else { self.rotate_bytes };
         self.buffer.len() as u64 >= room.min(MAX_BATCH_BYTES as u64)
     }

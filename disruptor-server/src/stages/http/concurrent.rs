@@ -1,4 +1,4 @@
-//! The `http` stage with several requests in flight. The stage retries failed events itself, instead of
+//! The `http` stage with several requests in flight. It retries each failed event separately, instead of
 //! leaving that to the supervisor, so that events with other keys continue meanwhile.
 //!
 //! The `Schedule` decides which event is sent when, and the `Pool` has the threads that send the requests.
