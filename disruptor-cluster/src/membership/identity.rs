@@ -8,8 +8,8 @@ use std::sync::Arc;
 /// The identity of a node. It changes at each start, and after other nodes have declared the node dead.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Identity {
-    /// A random number, fixed for the life of the process. It is the first field, so that most comparisons
-    /// don't need the other fields.
+    /// A random number, drawn at the start and by `change_session`. It is the first field, so that most
+    /// comparisons don't need the other fields.
     pub(super) session: u64,
     /// Orders the identities with the same name: the newest wins.
     pub(super) generation: u64,

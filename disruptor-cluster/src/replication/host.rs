@@ -60,7 +60,7 @@ pub enum Readiness {
     Ready,
     /// The host can't serve now, for the given reason. Its node leads only while no other node is ready.
     NotReady(String),
-    /// The host would give wrong results, for the given reason. Its node doesn't stand for election.
+    /// The host would give wrong results, for the given reason. Its node doesn't serve as the leader.
     Barred(String),
 }
 

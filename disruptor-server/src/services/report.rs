@@ -259,8 +259,8 @@ impl<'a> StageFigures<'a> {
         })
     }
 
-    /// Returns a stage's position in the log. It is approximate for a busy stage, because queries also occupy
-    /// slots of the ring, but aren't entries of the log.
+    /// Returns a stage's position in the log. It is approximate for a busy stage, because the ring also has
+    /// slots without an entry of the log, such as a request for a snapshot.
     fn position(&self, name: &str) -> u64 {
         // A cursor counts slots of the ring, not sequences of the log. But `slowest_cursor` is known to be at
         // `status.processed` in the log, so add this stage's distance from that cursor.

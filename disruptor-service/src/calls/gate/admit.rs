@@ -2,7 +2,7 @@
 //!
 //! The *gate* is where calls enter the service's log, and is unrelated to a ring's gates. To *publish* a call
 //! is to append it to the log. That returns a *receipt*, which has the entry's sequence, and later tells
-//! whether a disk failure has lost the entry. The *collector* is the last stage, which passes each reply to
+//! whether a disk failure has lost the entry. The *collector* is the built-in stage that passes each reply to
 //! the caller that is registered here. A *mailbox* receives the replies for one connection.
 
 use std::sync::Arc;

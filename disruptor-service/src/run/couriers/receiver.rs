@@ -136,7 +136,8 @@ impl<'a, D: Declaration> Writer<'a, D> {
         })
     }
 
-    /// Waits until the receipt's entry has passed the collector, the last stage. Fails if the entry is lost.
+    /// Waits until the receipt's entry has passed the collector, the stage that releases replies. Fails if
+    /// the entry is lost.
     fn wait_for(&self, receipt: &Receipt) -> Result<(), CallError> {
         self.poll(|| {
             // The progress shows only that some entry with this sequence was processed. The two checks below
