@@ -165,8 +165,8 @@ pub(crate) fn check_scopes(grants: &[Grant]) -> Vec<Problem> {
                 problems.push(invalid_entry(entry).at(format!("/{index}/pipelines/{number}")));
             }
         }
-        // A request gets only one entry for its token's hash, so the scopes of several entries wouldn't add
-        // up.
+        // A request gets only one grant, which is found by its token's hash. If a token had several grants,
+        // their scopes wouldn't add up.
         let times_listed = grants.iter().filter(|other| other.sha256 == grant.sha256).count();
         if times_listed > 1 {
             problems.push(repeated_token(grant).at(format!("/{index}/sha256")));

@@ -107,7 +107,8 @@ impl Node {
         self.report_closing(result.as_ref().err());
         if self.has_journal_failed(&result) {
             self.set_unfit();
-            // The disk may be full. Prepare to free space, by retention or by using the replica's reserve.
+            // The disk may be full. `seek` decides how to get space at the next opening: by retention, or
+            // from the replica's reserve. It comes before the close, so that retention runs while it waits.
             let lease = self.lease();
             self.room.seek(&self.rpc, lease).await;
         }
@@ -139,7 +140,8 @@ impl Node {
         self.host.follow(stream.clone());
         self.is_given = true;
         self.is_restored = false;
-        // A replica that has never had a leader, or that must catch up from a snapshot, may still lack them.
+        // A replica that has never had a leader, or that must catch up from a snapshot, may still lack notes
+        // or saved states.
         if checkpoint.leader.is_some() && !checkpoint.needs_snapshot {
             self.set_restored();
         }

@@ -89,8 +89,9 @@ impl Restore {
         match part {
             Part::State(state) => {
                 let named = self.consumers.get_or_add(&state.consumer)?;
-                // A group's leases end, because the restored stream reuses sequences. If the group's state
-                // can't be decoded, it is saved unchanged, and loading the group reports the error.
+                // `restored` ends a group's leases, because the restored stream reuses sequences. It returns
+                // `None` for a state that it can't decode. Such a state is saved unchanged, like that of any
+                // other consumer, and loading the group reports the error.
                 let group_state =
                     if named.is_group() { group::stored::restored(&state.bytes, state.next) } else { None };
                 named.save_snapshot(state.next, group_state.as_ref().unwrap_or(&state.bytes))?;
@@ -105,8 +106,8 @@ impl Restore {
                 Ok(())
             }
             Part::Timer(sequence, stored) => {
-                // Timers must be added first, because `append` removes a timer when it sees the event that
-                // the timer has published.
+                // Timers must be added before the events. `append` removes a timer when it sees the event
+                // that the timer has published, so a timer that was added later would stay pending.
                 self.timers.copy(*sequence, stored);
                 Ok(())
             }

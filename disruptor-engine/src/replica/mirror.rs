@@ -149,7 +149,8 @@ impl Mirror {
     /// Returns an [`Error`] if the progress can't be stored.
     pub fn apply(&self, progress: &Progress) -> Result<(), Error> {
         let named = self.0.consumers.get_or_add(&progress.consumer)?;
-        if !named.is_read() {
+        let is_running_here = named.is_read();
+        if !is_running_here {
             named.import(progress.from, progress.position, &progress.outcomes)?;
             named.store()?;
             // Wake whoever waits for this consumer, and tell retention which events are still needed.

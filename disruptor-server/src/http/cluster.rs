@@ -259,10 +259,10 @@ pub(super) async fn join(
 pub(super) async fn leave(State(app): State<Shared>, access: Access) -> Result<Response, ApiError> {
     let cluster = cluster(&app)?;
     let shared = Arc::clone(&cluster);
-    // `busy` lists the pipelines of which this server may still be a voter.
-    let busy = blocking(move || shared.leave(HANDOVER_TIMEOUT)).await??;
-    if !busy.is_empty() {
-        let detail = format!("these pipelines aren't handed over yet: {}", busy.join(", "));
+    // `leave` returns the pipelines of which this server may still be a voter.
+    let still_voting = blocking(move || shared.leave(HANDOVER_TIMEOUT)).await??;
+    if !still_voting.is_empty() {
+        let detail = format!("these pipelines aren't handed over yet: {}", still_voting.join(", "));
         return Err(ApiError::later(detail).help("this server may still vote; restart it, and repeat this"));
     }
     Ok(json(StatusCode::OK, &details(&app, &access, &cluster)))

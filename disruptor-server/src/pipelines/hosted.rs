@@ -44,7 +44,7 @@ pub(crate) struct Hosted {
     released: Notify,
     /// Caches the last result of [`time_of`](Self::time_of), because all followers of an idle pipeline ask
     /// for the same event.
-    last_time: Mutex<Option<(Sequence, SystemTime)>>,
+    cached_time: Mutex<Option<(Sequence, SystemTime)>>,
 }
 
 impl Hosted {
@@ -68,7 +68,7 @@ impl Hosted {
             publishers,
             claimed: Mutex::default(),
             released: Notify::new(),
-            last_time: Mutex::default(),
+            cached_time: Mutex::default(),
         }
     }
 
@@ -192,7 +192,7 @@ impl Hosted {
         if !(0..stream.committed()).contains(&sequence) {
             return None;
         }
-        if let Some((_, time)) = lock(&self.last_time).filter(|(last, _)| *last == sequence) {
+        if let Some((_, time)) = lock(&self.cached_time).filter(|(cached, _)| *cached == sequence) {
             return Some(time);
         }
         // This may block for a while: the newest segment has no index, so the lookup may read the whole
@@ -202,7 +202,7 @@ impl Hosted {
             let event = consumer.try_next().ok()??;
             if event.sequence == sequence { Some(event.time()) } else { None }
         })?;
-        *lock(&self.last_time) = Some((sequence, time));
+        *lock(&self.cached_time) = Some((sequence, time));
         Some(time)
     }
 }

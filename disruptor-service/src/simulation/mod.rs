@@ -292,8 +292,8 @@ impl<D: Declaration> Simulation<D> {
         }
         let case = Case(steps);
         let mut report = Report::default();
-        // `pauses` is true if the case has any of the three slow steps above.
-        if case.pauses() {
+        let has_slow_step = case.pauses();
+        if has_slow_step {
             self.run_and_shrink(seed, &case, &mut report)?;
         }
         Ok(report)

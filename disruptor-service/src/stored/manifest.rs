@@ -227,8 +227,9 @@ impl Manifest {
         self
     }
 
-    /// Returns true if stages that were started under this manifest would run the same under the other, so
-    /// that they needn't restart when the other is stored. The caller compares `strict_from` itself.
+    /// Whether stages that were started under this manifest can switch to `other` without a restart, because
+    /// they would run the same. This ignores `strict_from`, which the caller checks with
+    /// `has_same_rules_below`.
     pub(crate) fn runs_like(&self, other: &Self) -> bool {
         // Of an effect, only the id and the name matter. A stateful stage must match in every field.
         let runs_the_same = |(ours, theirs): (&Stage, &Stage)| {

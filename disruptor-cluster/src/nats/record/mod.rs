@@ -133,20 +133,20 @@ impl Record {
             }
             _ => return Err(Error::Record { reason: "a newer version wrote it, so upgrade this node" }),
         };
-        let (mut record, rest) = postcard::take_from_bytes::<Self>(&plain).map_err(|_| damaged())?;
+        let (mut record, trailing) = postcard::take_from_bytes::<Self>(&plain).map_err(|_| damaged())?;
         // An extension is sent as an empty `Progress` record, followed by the extension's bytes. If those
         // don't decode, as with a newer version's extension, return the empty record, which has no effect.
         if matches!(&record, Self::Progress(consumers) if consumers.is_empty()) {
-            return Ok(postcard::from_bytes(rest).map_or(record, Self::Extension));
+            return Ok(postcard::from_bytes(trailing).map_or(record, Self::Extension));
         }
         if let Self::Events { first, lengths, bytes } = &mut record {
-            // The events' bytes follow the record. Check that their sequences are neither negative nor
-            // overflow, and that their lengths add up to those bytes.
-            let has_sequences = *first >= 0 && first.checked_add(lengths.len() as Sequence + 1).is_some();
-            if !has_sequences || lengths.iter().map(|length| *length as usize).sum::<usize>() != rest.len() {
+            // `trailing` has the events' bytes, so the events' lengths must add up to its length.
+            let sequences_fit = *first >= 0 && first.checked_add(lengths.len() as Sequence + 1).is_some();
+            let total_length = || lengths.iter().map(|length| *length as usize).sum::<usize>();
+            if !sequences_fit || total_length() != trailing.len() {
                 return Err(damaged());
             }
-            let begin = plain.len() - rest.len();
+            let begin = plain.len() - trailing.len();
             *bytes = Bytes::from(plain).slice(begin..);
         }
         Ok(record)

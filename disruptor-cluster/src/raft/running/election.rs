@@ -86,7 +86,7 @@ struct Search<'a> {
     /// How long to wait for the result of an election, in addition to the time for its writes.
     elections: Backoff,
     /// Since when a majority could have elected a leader, and no candidate has got this replica's vote.
-    since: Instant,
+    electable_since: Instant,
     stood_at: Option<Instant>,
     /// How long messages queue on busy nodes.
     round_trip: Duration,
@@ -94,15 +94,15 @@ struct Search<'a> {
 }
 
 impl<'a> Search<'a> {
-    /// Begins a search. The longest delay between surveys is at least `idle_interval`, which grows with the
-    /// node's number of groups, to limit its wake-ups.
+    /// Begins a search. The delay between surveys grows to `MAX_SEARCH_DELAY`, or to `idle_interval` if that
+    /// is longer. `idle_interval` rises with the node's number of groups, to limit the node's wake-ups.
     fn new(node: &'a Node, replica: &'a Replica) -> Self {
         Self {
             node,
             replica,
             surveys: Backoff::new(SEARCH_DELAY, MAX_SEARCH_DELAY.max(node.turns.idle_interval())),
             elections: ELECTION_BACKOFF,
-            since: Instant::now(),
+            electable_since: Instant::now(),
             stood_at: None,
             round_trip: Duration::ZERO,
             peers: node.endpoint.peers.connected.subscribe(),
@@ -154,7 +154,8 @@ impl<'a> Search<'a> {
         others: &[Standing],
     ) -> StepResult {
         let replica = self.replica;
-        // A replica whose disk may be a copy must stay out of Raft, whatever the step is.
+        // A replica whose disk may be a copy must stay out of Raft, whatever the step is. The caller still
+        // calls `stand_or_wait`, but `decide` never suggests `Stand` for such a replica.
         if own.is_in_doubt {
             return StepResult::NoLeader { problem: Some(IN_DOUBT.to_owned()) };
         }
@@ -168,21 +169,22 @@ impl<'a> Search<'a> {
             },
             Step::Forget => {
                 // The replica must give up its log, because its history has been replaced, or has never
-                // begun. This order reopens the replica with an empty log and cancels this task, so the
-                // search never continues.
+                // begun. The command `SUPERSEDED` reopens the replica with an empty log and cancels this
+                // task, so the search never continues.
                 replica.order(SUPERSEDED);
                 std::future::pending().await
             }
             Step::Found => {
-                // No replica that responds has a log, so found the group if that is up to this replica. The
-                // next survey shows whether the group exists.
-                let founded = Box::pin(replica.found(self.node, own, others, self.since.elapsed())).await;
+                // No replica that responds has a log, so the group has yet to be founded. `found` creates the
+                // group if that is up to this replica. The next survey shows whether the group exists.
+                let waited = self.electable_since.elapsed();
+                let founded = Box::pin(replica.found(self.node, own, others, waited)).await;
                 StepResult::NoLeader { problem: founded.err().map(|error| error.to_string()) }
             }
             Step::Stuck => {
                 // Too few voters respond, so no leader can be elected. Restart the time after which an
                 // election counts as overdue.
-                self.since = Instant::now();
+                self.electable_since = Instant::now();
                 StepResult::NoLeader { problem: Some(replica.describe_absence(members, others)) }
             }
             Step::Stand | Step::Wait => StepResult::NoLeader { problem: None },
@@ -237,7 +239,7 @@ impl<'a> Search<'a> {
         // Normally only the best candidate stands. Once the election is overdue, this replica stands even if
         // it isn't the best. A returning leader does so at once.
         let is_overdue = returning == ReturningLeader::ThisReplica
-            || self.since.elapsed() >= node.endpoint.settings.lease + election_time;
+            || self.electable_since.elapsed() >= node.endpoint.settings.lease + election_time;
         match decide(&replica.key, own, members, others, node.cluster_id(), is_overdue) {
             Step::Stand if self.is_still_electing(election_time) => Step::Wait,
             Step::Stand if returning == ReturningLeader::Another => Step::Wait,
@@ -289,10 +291,10 @@ impl<'a> Search<'a> {
             _ = reports.wait_for(|report| report.is_ready), if !own.is_ready => {}
             () = sleep(self.surveys.next_delay()) => {}
         }
-        // The replica has voted for a candidate that may be about to win, so restart the time after which an
-        // election is overdue.
+        // If the replica has voted meanwhile, its candidate may be about to win. Give that candidate time
+        // before `choose` counts an election as overdue.
         if replica.vote() != vote {
-            self.since = Instant::now();
+            self.electable_since = Instant::now();
         }
     }
 }

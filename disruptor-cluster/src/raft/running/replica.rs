@@ -215,6 +215,7 @@ impl Replica {
         let is_ready = self.report.borrow().is_ready;
         let is_following = matches!(*self.following.borrow(), Following::Leader { .. });
         // The log drops entries that the journal has, so `log.end` can be lower than `committed`.
+        let end = log.end.max(committed);
         Standing {
             replica: self.id,
             member: self.endpoint.member(),
@@ -224,7 +225,7 @@ impl Replica {
             last: log.last,
             has_applied,
             committed,
-            end: log.end.max(committed),
+            end,
             is_leader: self.leading().is_some(),
             is_following,
             is_voter: is_committed_voter || self.members().is_voter(self.id),

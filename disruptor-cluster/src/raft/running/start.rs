@@ -35,7 +35,8 @@ fn config() -> Config {
         enable_heartbeat: false,
         enable_elect: false,
         enable_pre_vote: Some(true),
-        // These two only limit how long a heartbeat and a vote may take.
+        // With the timers off, `heartbeat_interval` only limits how long a heartbeat may take, and
+        // `election_timeout_min` how long a vote may take.
         heartbeat_interval: 1_000,
         election_timeout_min: 10_000,
         election_timeout_max: 50 * YEAR_MILLIS,

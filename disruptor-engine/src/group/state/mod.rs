@@ -138,9 +138,11 @@ impl GroupState {
 
     /// Completes loading the group, ends the leases whose time is up, and writes their dead letters.
     pub(super) fn refresh(&mut self) -> Result<(), GroupError> {
-        // Seal the run that was loaded from the files, and move the stored open events into the dispatcher,
-        // except those that retention has removed. Both steps do nothing once the group is fully loaded.
+        // Seal the run that was loaded from the files. Only a group that a `Mirror` has copied here still
+        // needs that, because any other group was sealed when its stream began to lead.
         self.seal_mirrored();
+        // Move the stored open events into the dispatcher, except those that retention has removed. Both
+        // steps do nothing once the group is fully loaded.
         self.skipping_missing(Self::load_open_events)?;
 
         let has_expired = self.dispatcher.expire(self.now());

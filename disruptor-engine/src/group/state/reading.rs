@@ -96,10 +96,10 @@ impl GroupState {
         // (`has_exception`), or by a consumer that is upstream of that one (`withheld_by`).
         let withholds =
             |named: &Named| named.has_exception(sequence) || named.withheld_by(sequence).is_some();
-        let is_withheld = is_timer || upstream.is_some_and(withholds);
+        let is_filtered = is_timer || upstream.is_some_and(withholds);
         let event = decode(batch, sequence)?;
         let key = event.key().map(|key| self.hasher.hash_one(key));
-        if is_withheld {
+        if is_filtered {
             self.dispatcher.counts.filtered += 1;
         } else {
             self.dispatcher.add(sequence, key, State::default());

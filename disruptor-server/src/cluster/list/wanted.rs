@@ -119,8 +119,8 @@ impl Cluster {
     /// Converts a restored pipeline from local to replicated if necessary, and marks its restore as finished.
     fn replicate_restored(&self, definition: &Definition) -> Result<(), Refusal> {
         let name = &definition.name;
-        // `record` describes this server's replica, if it has one. While `is_converting` is set, the pipeline
-        // may not be in the list yet.
+        // `record` describes this server's replica, if it has one. A conversion sets `is_converting` before
+        // it adds the pipeline to the list, so a record with that flag doesn't count as converted.
         let is_converted = || self.record(name).is_some_and(|record| !record.is_converting);
         // `is_restoring` looks for a file in the pipeline's directory, which `end_restore` removes below.
         if self.pipelines.is_restoring(name) && !is_converted() {
@@ -140,7 +140,8 @@ impl Cluster {
     /// Searches the data directory for unfinished restores again, if a read error may have hidden one from
     /// the last search.
     fn find_hidden_restores(&self) {
-        if lock(&self.state).knows_restored {
+        let was_last_search_complete = lock(&self.state).knows_restored;
+        if was_last_search_complete {
             return;
         }
         let found = unfinished_restores(self.pipelines.directory());

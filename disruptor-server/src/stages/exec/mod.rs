@@ -126,7 +126,7 @@ impl Exec {
     /// Records the events that the program has refused. Returns the data to publish for each event, which is
     /// `None` if the response is a refusal, empty or `null`.
     fn record_answers(&mut self, answers: Vec<Vec<u8>>) -> Vec<Option<Replacement>> {
-        let mut published = Vec::new();
+        let mut to_publish = Vec::new();
         let sent_lines = self.lines[..].split(|byte| *byte == b'\n');
         for ((sequence, answer), sent_line) in self.events.iter().zip(answers).zip(sent_lines) {
             let answer = answer.trim_ascii();
@@ -135,14 +135,14 @@ impl Exec {
             let may_be_data = self.stage.to.is_some() || answer == sent_line.trim_ascii();
             if let Some(refusal) = refusal(answer, may_be_data) {
                 self.refused.push((*sequence, refusal));
-                published.push(None);
+                to_publish.push(None);
             } else if answer.is_empty() || answer == b"null" {
-                published.push(None);
+                to_publish.push(None);
             } else {
-                published.push(Some(Replacement { data: answer.to_vec(), is_json: is_value(answer) }));
+                to_publish.push(Some(Replacement { data: answer.to_vec(), is_json: is_value(answer) }));
             }
         }
-        published
+        to_publish
     }
 
     /// Stops the program, because any further output would be mistaken for responses to the next events.
@@ -248,11 +248,11 @@ impl Handler for Exec {
         // would receive the same events at each retry until the target exists.
         self.deliveries.find_targets()?;
         let answers = self.ask().map_err(|trouble| self.end_program(trouble))?;
-        // The program has responded, so the next SIGTERM counts as a first one again.
+        // `end_program` blames the events for a SIGTERM only if it isn't the first since the last response.
         self.was_terminated = false;
-        let published = self.record_answers(answers);
+        let to_publish = self.record_answers(answers);
         if let Some(to) = &self.stage.to {
-            self.deliveries.replace(to, published);
+            self.deliveries.replace(to, to_publish);
             self.deliveries.send()?;
         }
         Ok(())

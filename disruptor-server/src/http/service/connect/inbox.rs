@@ -127,6 +127,7 @@ impl Inbox {
     /// timer for the next second.
     #[inline]
     fn admit_waiting(&mut self, peer: &Peer) {
+        // A request counts as arrived only when the rate limit allows it.
         self.arrived = Instant::now();
         self.allowed = guard::admit(&peer.app.settings(), &self.client, self.arrived, self.waiting);
         self.waiting -= self.allowed;

@@ -140,7 +140,7 @@ impl Follower {
         let has_invalid_content = blocked.version.is_some();
         self.blocked.insert(number, blocked);
         self.known(number).is_invalid |= has_invalid_content;
-        // The end of the scan stores only if `has_advanced` is set too, so set it even if no position has
+        // `store_if_due` needs both flags to store at once, so set `has_advanced` even if no position has
         // moved.
         self.has_advanced = true;
         self.is_store_due = true;
@@ -160,10 +160,12 @@ impl Follower {
         let opened = entry.open();
         let is_moved_or_gone = opened.as_ref().is_err_and(|error| error.kind() == ErrorKind::NotFound);
         if is_moved_or_gone {
+            // The file was renamed or deleted since the scan. Keep its tail, because the next scan may find
+            // the file again.
             return Ok(false);
         }
-        // The tail says how far the file has been read. Take it out now, so that any other error drops it,
-        // and the retry begins at the stored position.
+        // Take the tail out before passing on any other error of `open`. An error from here on then drops the
+        // tail, and the retry begins at the stored position.
         let mut tail = self.tails.remove(&number);
         let content = opened.map_err(io_error(entry))?;
         let file = Opened { number, entry, content, fingerprint };
@@ -208,13 +210,13 @@ impl Follower {
         let mut reading = Reading::new(name, Decoder::new(options.clone()), self.input.skip_mistakes);
         // This is the prefix of the events' ids. Each event adds its index in the file.
         reading.id = Some(format!("{}/{number}", self.id));
-        let tail = Tail::new(reading, options, known, entry, &file.content);
-        // Check the file before looking at the result in `tail`. If the file was rewritten, an error there
-        // may be about the new content.
+        let tail_or_error = Tail::new(reading, options, known, entry, &file.content);
+        // Check the file before passing on an error. If the file was rewritten, the error may be about the
+        // new content.
         if !file.is_intact()? {
             return Ok(None);
         }
-        tail.map(Some).map_err(ReadError::Content)
+        tail_or_error.map(Some).map_err(ReadError::Content)
     }
 
     /// Publishes up to the end of the fingerprint. Returns false if the file has changed since the scan.
