@@ -116,6 +116,7 @@ impl Inner {
         let mut list = Vec::with_capacity(self.seen.len() + 1);
         let own = self.node.identity();
         let state = if self.node.has_left() { State::Left } else { State::Alive };
+        // This node's own details and pipelines. The name has nothing to do with durable services.
         let services = self.node.services();
         list.push(Member {
             name: own.name.to_string(),
@@ -152,6 +153,7 @@ impl Inner {
             // Without a secret, send only to loopback addresses. The destination may have come from an
             // unauthenticated packet.
             let allowed = self.seal.encrypts() || address.ip().is_loopback();
+            // `close` seals the packet into a datagram.
             match self.seal.close(&packet) {
                 Some(datagram) if allowed => datagrams.push((address, datagram)),
                 _ => self.traffic.unsent += 1,
@@ -252,7 +254,7 @@ impl Shared {
     fn receive(&self, buffer: &mut [u8], limit: Duration) {
         let received = self.socket.set_read_timeout(Some(limit)).and_then(|()| self.socket.recv_from(buffer));
         match received {
-            Ok((length, source)) => self.take(&buffer[..length], source),
+            Ok((length, source)) => self.handle_datagram(&buffer[..length], source),
             // Nothing has arrived.
             Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) => {}
             // Some operating systems report here that an earlier packet was undeliverable. Ignore the error,
@@ -262,7 +264,7 @@ impl Shared {
     }
 
     /// Decrypts and handles a received datagram, and counts it as accepted or refused.
-    fn take(&self, datagram: &[u8], source: SocketAddr) {
+    fn handle_datagram(&self, datagram: &[u8], source: SocketAddr) {
         self.act(|inner, now| {
             let packet = inner.seal.open(datagram);
             match packet.and_then(|packet| inner.node.receive(source, &packet, now)) {

@@ -37,7 +37,7 @@ const MAX_PAUSE: Duration = Duration::from_millis(500);
 const MAX_HITS: usize = 1 << 10;
 
 /// After the index has failed this many times in one lookup, the lookup scans the journal.
-const MAX_REBUILDS: usize = 3;
+const MAX_INDEX_FAILURES: usize = 3;
 
 /// The index of a stream, and the thread that updates it.
 #[derive(Debug, Default)]
@@ -103,7 +103,7 @@ struct KeySearch<'a> {
 
 impl KeySearch<'_> {
     /// Moves the search backwards past this stored event, and counts the event if it has the key.
-    fn pass(&mut self, sequence: Sequence, event: &[u8]) {
+    fn visit(&mut self, sequence: Sequence, event: &[u8]) {
         self.end = sequence;
         if Event::key_of(event) == Some(self.key.as_bytes()) {
             self.oldest = Some(sequence);
@@ -148,6 +148,7 @@ impl StreamCore {
     fn index_in_background(&self) {
         // An event can be indexed once it is both committed and in the journal.
         let indexable_end = || self.signal.committed().min(self.written());
+        // No hits are involved here. `MAX_HITS` only serves as a small number of events.
         let few_events = MAX_HITS as Sequence;
         let mut target = indexable_end();
         loop {
@@ -309,7 +310,7 @@ impl StreamCore {
         // until the journal has them. If it can't take them, this lowers `target`.
         let target = self.write_through(target);
         let mut failures = 0;
-        while failures < MAX_REBUILDS {
+        while failures < MAX_INDEX_FAILURES {
             match self.attempt_lookup(target, find, is_final)? {
                 Attempt::Done(lookup) => return Ok(lookup),
                 Attempt::Unfinished => {}
@@ -391,7 +392,7 @@ impl StreamCore {
         let tail = self.tail();
         let mut search = KeySearch { key, end, wanted: count, oldest: None };
         for sequence in unwritten.sequences.clone().rev() {
-            search.pass(sequence, unwritten.get(sequence));
+            search.visit(sequence, unwritten.get(sequence));
             if search.wanted == 0 {
                 return Ok(LastOfKey { sequence: search.oldest, first_retained: tail.first_sequence()? });
             }
@@ -417,10 +418,10 @@ impl StreamCore {
                 let scanned = scan_for_last(tail, key, first_retained..end, wanted)?;
                 return Ok(LastOfKey { sequence: scanned.or(oldest), first_retained });
             }
-            // The index has only hashes, so read each hit to see whether it really has the key. `pass` also
+            // The index has only hashes, so read each hit to see whether it really has the key. `visit` also
             // lowers `search.end`, so that the next turn of the loop continues below these hits.
             for hit in &hits {
-                search.pass(hit.sequence, reader.read(tail, hit)?);
+                search.visit(hit.sequence, reader.read(tail, hit)?);
             }
             let has_no_more_hits = hits.len() < max_hits;
             if search.wanted == 0 || has_no_more_hits {

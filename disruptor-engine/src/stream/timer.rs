@@ -66,7 +66,7 @@ struct Pending {
     /// Timers whose own event isn't committed yet.
     new: Vec<NewTimer>,
     /// The file includes all timers below this sequence that hadn't fired when it was written.
-    saved: Sequence,
+    covered_end: Sequence,
     /// Whether the file contains timers. They may have fired since it was written.
     file_has_timers: bool,
     /// Every event below this sequence is committed.
@@ -91,7 +91,7 @@ impl Pending {
     /// Whether enough events were committed since the last save to justify rewriting the file. A save writes
     /// every pending timer, so the threshold rises with the number of timers.
     fn has_many_unsaved(&self) -> bool {
-        self.committed - self.saved >= SAVE_INTERVAL_EVENTS.max(self.set.len() as Sequence)
+        self.committed - self.covered_end >= SAVE_INTERVAL_EVENTS.max(self.set.len() as Sequence)
     }
 
     /// Notes that all events below this sequence are committed. Returns true only for the call that makes
@@ -123,7 +123,7 @@ impl Timers {
             let damaged =
                 || Error::Damaged { path: path.clone(), reason: "the file contains an incomplete timer" };
             let mut fields = Fields(&bytes);
-            pending.saved = fields.i64().ok_or_else(damaged)?;
+            pending.covered_end = fields.i64().ok_or_else(damaged)?;
             while !fields.0.is_empty() {
                 let sequence = fields.i64().ok_or_else(damaged)?;
                 let stored = fields.bytes().ok_or_else(damaged)?;
@@ -132,7 +132,7 @@ impl Timers {
                 pending.set.insert(sequence, due, stored.into());
             }
             pending.file_has_timers = !pending.set.is_empty();
-            pending.committed = pending.saved;
+            pending.committed = pending.covered_end;
         }
         Ok(Self {
             path,
@@ -183,7 +183,7 @@ impl Timers {
     /// Returns the first sequence that the file doesn't cover. Pass all events starting at that sequence to
     /// [`replay`](Self::replay).
     pub(crate) fn saved(&self) -> Sequence {
-        lock(&self.pending).saved
+        lock(&self.pending).covered_end
     }
 
     /// Returns the first sequence that retention must keep because of timers, or `Sequence::MAX` if there are
@@ -196,7 +196,7 @@ impl Timers {
         // Keep the events that the file doesn't cover, because they may set a timer or show that one has
         // fired. This matters even if no timer is pending: the file may still list a timer that has fired,
         // and without these events that timer would fire again after a restart.
-        pending.saved
+        pending.covered_end
     }
 
     /// Updates the pending timers from a stored event. If the event has a due time, it is added as a timer.
@@ -224,10 +224,9 @@ impl Timers {
     pub(crate) fn cut(&self, to: Sequence) -> Result<(), Error> {
         let mut pending = lock(&self.pending);
         pending.set.remove_from(to);
-        // The new file covers the same events as the old one, except for the truncated events.
-        let covered_end = pending.saved.min(to);
-        // `save` writes `committed` into the file as the end of the covered events.
-        pending.committed = covered_end;
+        // `save` makes the file cover the events below `committed`. The new file must cover no more than the
+        // old one, because the later events may not have been searched for timers yet.
+        pending.committed = pending.covered_end.min(to);
         drop(pending);
         self.save()
     }
@@ -332,7 +331,7 @@ impl Timers {
             files::add_witness(&self.path);
         }
         let mut pending = lock(&self.pending);
-        pending.saved = committed;
+        pending.covered_end = committed;
         pending.file_has_timers = has_timers;
         pending.fired = 0;
         Ok(())
@@ -375,14 +374,14 @@ impl Work {
     }
 
     /// Returns the time until a timer is due or the file must be saved, or `None` if neither is pending.
-    /// A save is due no sooner than `MIN_SAVE_DELAY` after `saved_at`, which is when the thread last had work
-    /// to do, or started.
-    fn time_left(self, saved_at: Instant) -> Option<Duration> {
+    /// A save is due no sooner than `MIN_SAVE_DELAY` after `worked_at`, which is when the thread last had
+    /// work to do, or started.
+    fn time_left(self, worked_at: Instant) -> Option<Duration> {
         let until_timer = self.next_due.map(|due| due.duration_since(SystemTime::now()).unwrap_or_default());
         if !self.must_save {
             return until_timer;
         }
-        let until_save = MIN_SAVE_DELAY.saturating_sub(saved_at.elapsed());
+        let until_save = MIN_SAVE_DELAY.saturating_sub(worked_at.elapsed());
         Some(until_timer.map_or(until_save, |until_timer| until_timer.min(until_save)))
     }
 }
@@ -393,12 +392,12 @@ pub(crate) fn run(core: &Arc<StreamCore>, generation: u64) {
     let is_retired = || core.timers.generation() != generation;
     let must_exit = || core.is_closed() || is_retired();
     let mut publisher = Publisher::for_timers(Arc::clone(core));
-    let mut saved_at = Instant::now();
+    let mut worked_at = Instant::now();
     while !must_exit() {
         // Tell the journal which events it must keep. A new timer or a save of the file changes that.
         core.update_retention();
         let work = Work::of(core);
-        let time_left = work.time_left(saved_at);
+        let time_left = work.time_left(worked_at);
         let is_due = time_left == Some(Duration::ZERO);
         if !is_due {
             wait_for_work(core, work, time_left, must_exit);
@@ -410,7 +409,7 @@ pub(crate) fn run(core: &Arc<StreamCore>, generation: u64) {
         if is_retired() {
             return;
         }
-        saved_at = Instant::now();
+        worked_at = Instant::now();
         if !fire_and_save(core, &mut publisher) {
             wait_before_retry(core);
         }
@@ -454,9 +453,9 @@ struct Firing {
 fn fire(core: &StreamCore, publisher: &mut Publisher) -> bool {
     let due = lock(&core.timers.pending).set.due(SystemTime::now());
     let mut firings = publish_timers(publisher, &due);
-    // Keep the timers whose events get committed. Each receipt is awaited, because a commit of the last event
-    // doesn't prove a commit of the others: the journal may have been reopened between two events, and if an
-    // event was dropped as a duplicate, its receipt is for the older, original event.
+    // A timer has fired only once its event is committed. Wait for every receipt, because a commit of the
+    // last event doesn't prove a commit of the others. The journal may have been reopened between two events.
+    // Also, an event that was dropped as a duplicate has the receipt of the older, original event.
     firings.retain(|firing| firing.receipt.wait().is_ok());
     let mut pending = lock(&core.timers.pending);
     pending.fired += firings.len();

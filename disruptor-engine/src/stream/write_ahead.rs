@@ -306,8 +306,8 @@ impl StreamCore {
         let unwritten = self.unwritten.as_ref().expect("the stream has a write-ahead log");
         let _committing = unwritten.lock_commits();
         // After a restart, the journal may already have the first part of the batch. Then commit only the
-        // rest. That rest may be large, so it is copied without locking `inner`, which the log's thread
-        // needs.
+        // rest. Copying the rest may be slow, so it happens here, before `commit_batch` locks
+        // `unwritten.inner`. The log's thread needs that lock too.
         let first_unknown = unwritten.end();
         if batch.first() < first_unknown && first_unknown < batch.end() {
             return self.commit_batch(unwritten, &Arc::new(batch.rest(first_unknown)));
@@ -341,7 +341,7 @@ impl StreamCore {
         drop(inner);
 
         if has_unknown_events {
-            // This step looks at every event, so it runs after `inner` is unlocked.
+            // Only a standby needs this step. It looks at every event, so it runs after `inner` is unlocked.
             self.remember_ids_and_timers(batch);
         }
         self.announce_commit(end);
@@ -376,7 +376,8 @@ impl StreamCore {
         unwritten.changed.notify(usize::MAX);
     }
 
-    /// Adds a batch after a standby's events. Fails on the leader, or if that would leave a gap.
+    /// Appends one of the leader's batches to a standby's unwritten events. Fails if this stream isn't a
+    /// standby, or if the batch would leave a gap.
     fn add_leaders_events(&self, inner: &mut Inner, batch: &Arc<Batch>) -> Result<(), PublishError> {
         let leaves_gap = batch.first() > inner.end;
         if leaves_gap || !self.is_standby() {
@@ -472,7 +473,8 @@ impl WriteAhead {
         match taken {
             Taken::Events => Poll::Ready(Some(self.add_taken(&mut inner, &mut waiting))),
             Taken::End if self.0.is_closed() => Poll::Ready(None),
-            // A stream that is idle or has failed gets a new queue, which wakes the task.
+            // `End` here means that only the queue has closed, as when the stream is idle or has failed. The
+            // stream's next queue wakes the task. `Nothing` means that the open queue has no events ready.
             Taken::End | Taken::Nothing => Poll::Pending,
         }
     }

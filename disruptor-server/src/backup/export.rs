@@ -56,9 +56,9 @@ fn is_copied(consumer: &str, is_replicated: bool) -> bool {
     match consumer.strip_prefix("_note-") {
         // The positions of inputs have their own records.
         Some(note) if note.starts_with(POSITIONS_NOTE_PREFIX) => false,
-        // In a service's log, these notes are copies of the positions of the stages that read its outputs,
-        // and may lag. The outputs' pipeline has the positions themselves. After a restore, the copies would
-        // rewind them.
+        // Stages that read a service's outputs have their positions in the outputs' pipeline. These notes in
+        // the service's log are only copies for a failover, and may lag behind. After a restore, such a copy
+        // would rewind its stage.
         Some(note) if note.starts_with("outputs-") => false,
         Some(_) => true,
         None => {
@@ -124,8 +124,8 @@ pub(crate) enum Hold {
 /// backup ends.
 ///
 /// For a service, `Hold::Begin` pauses the channels before anything is read. A later request with `Hold::End`
-/// ends that pause. The pause also times out, so the bounds then report whether a channel has added entries
-/// to the log meanwhile.
+/// ends that pause. The pause may have timed out before that request. So with `Hold::End`, the bounds report
+/// in `channels_moved` whether a channel has added entries to the log since the pause began.
 pub(crate) fn end(hosted: &Hosted, history: Bounds, hold: Hold) -> Result<Records, Error> {
     let pipeline = &hosted.pipeline;
     let stream = hosted.pipeline.stream();
@@ -152,8 +152,8 @@ pub(crate) fn end(hosted: &Hosted, history: Bounds, hold: Hold) -> Result<Record
 type InputPositions = Vec<(String, Vec<u8>)>;
 
 /// Returns the positions of the pipeline's inputs, and the end of its committed events. It reads the
-/// positions before and after that end, and starts again if they differ. After `MAX_INPUT_ATTEMPTS`, it
-/// returns the last values anyway.
+/// positions, then the end, and then the positions again, until the positions are the same both times. After
+/// `MAX_INPUT_ATTEMPTS`, it returns the last values anyway.
 fn read_inputs_and_end(hosted: &Hosted) -> Result<(InputPositions, Sequence), Error> {
     let stream = hosted.pipeline.stream();
     let mut inputs = read_inputs(hosted)?;

@@ -151,7 +151,7 @@ impl Unpacker {
             Kind::State | Kind::Position if sequence > events.end => {
                 Err(invalid(format_args!("`{}` is ahead of the events", name.escape_debug())))
             }
-            // Only keep this note for now. `finish` adds the present restore to it, and then writes it.
+            // Don't write this note yet. `finish` first adds a line for the current restore.
             Kind::State if is_restored_note(name) => {
                 self.origins = data.into();
                 Ok(())
@@ -162,7 +162,8 @@ impl Unpacker {
             Kind::Input if has_valid_input(self.definition.as_ref(), name) => {
                 inputs::import_positions(&self.directory, name, data).map_err(failed)
             }
-            // Neither the events nor the dead letters may have a gap.
+            // A record that would leave a gap in the events or the dead letters fails in the last arm. Events
+            // that begin too early get through here, and `append_events` skips or rejects them.
             Kind::Events if sequence <= stream.next_sequence() => append_events(stream, record, events.start),
             Kind::DeadLetters if sequence == self.dead_letters => {
                 let letters = record.events().map_err(invalid)?;

@@ -43,12 +43,12 @@ pub(super) async fn health(State(app): State<Shared>, access: Access) -> Respons
     let may_see = |name: &str| !hides_all_names && access.allows(&app, name);
     let mut problems = BTreeMap::new();
     for (name, outage) in app.outages().0 {
-        // This route is public, so only a server without tokens shows the reason.
+        // Anyone can call this route, so the reason is shown only if the server requires no tokens at all.
         let (name, text) =
             if policy.grants.is_empty() { (name, outage.reason) } else { redact_outage(name, may_see) };
         problems.insert(name, text);
     }
-    // Without an outage, the status is the level of the worst alert. `None` selects no single pipeline.
+    // Without an outage, the status is the level of the worst alert. With `None`, all alerts count.
     let status = if problems.is_empty() { app.observer.status(None) } else { HealthStatus::Critical };
     respond(problems, status)
 }

@@ -50,8 +50,9 @@ pub(super) fn finish(
                 new.name,
                 system::explain(&error)
             ));
-            // Keep the old definition's copy, so that the next opening of the pipeline tries again. The
-            // change can't be undone, because some old stages may have lost their positions already.
+            // Keep the old definition's copy, so that the next opening of the pipeline tries again. Don't
+            // return the error, because a failed change restores the old definition. Some of its stages may
+            // have lost their positions already.
             return;
         }
     }
@@ -87,6 +88,7 @@ fn apply(stream: &Stream, old: &Definition, new: &Definition, flow: &Flow) -> Re
     let pipeline = &new.name;
     for consumer in stream.consumers() {
         let name = consumer.name.as_str();
+        // Leave all other consumers alone, such as those of groups and of new stages.
         if !old_stages.contains(name) {
             continue;
         }

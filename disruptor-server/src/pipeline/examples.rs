@@ -131,8 +131,8 @@ fn compare_passes(pipeline: &Pipeline, example: &Example) -> Result<Vec<Differen
     Ok(differences)
 }
 
-/// Finds the stages that reject other events than the example expects. A stage's reasons are compared in
-/// order, and each must contain the expected text. A dead letter counts as a rejection.
+/// Finds the stages whose reasons for rejecting events differ from the example's `refuses`. The reasons are
+/// compared in order, and each must contain the expected text. A dead letter counts as a rejection.
 fn compare_refusals(
     pipeline: &Pipeline,
     example: &Example,

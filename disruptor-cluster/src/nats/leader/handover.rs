@@ -15,9 +15,9 @@ use crate::nats::record::Record;
 const MAX_END_TIME: Duration = Duration::from_secs(3600);
 
 impl Leading<'_> {
-    /// Begins to step down: stops accepting events, and gives the pending ones up to `limit` to reach the
-    /// log. `to` names the next leader, and `then` is what this node does afterwards. During a step-down, a
-    /// further call can only change `then` to a stop.
+    /// Begins to step down, and stops accepting events. `limit` is how long the leader waits for the pending
+    /// events to reach the log. `to` names the next leader, and `then` is what this node does afterwards. If
+    /// a step-down has already begun, it keeps its settings, except that `Next::Stop` replaces its `then`.
     pub(super) fn begin_end(&mut self, to: Option<String>, limit: Duration, then: Next) {
         let until = Instant::now() + limit.min(MAX_END_TIME);
         let end = self.end.get_or_insert(End { to, until, then });
@@ -33,8 +33,10 @@ impl Leading<'_> {
         self.end.as_ref().map_or(Next::Open, |end| end.then)
     }
 
-    /// During a step-down, sends the handover record once everything is committed. Returns whether the leader
-    /// must give up waiting for that, and step down without the record.
+    /// During a step-down, sends the handover record once everything is committed.
+    ///
+    /// The result doesn't report success. True means that the leader must stop waiting for the commits, and
+    /// step down now without the record. False means that the leader's loop goes on.
     pub(super) async fn hand_over(&mut self) -> bool {
         let Some(end) = &self.end else { return false };
         if !self.is_everything_committed() {

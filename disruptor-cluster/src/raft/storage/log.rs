@@ -193,6 +193,7 @@ impl State {
             vote: Some(vote),
             purged: Some(last),
             committed: Some(last),
+            // The `Wal` stays as it is, so the next write continues at its end.
             end: self.end,
             ..Self::default()
         };
@@ -386,6 +387,7 @@ impl Log {
             let runtime = Handle::current();
             self.0.world.run(Box::new(move || log.write_all(&runtime)));
         }
+        // The log has changed in memory, so wake the tasks that sleep while it is quiet.
         self.0.activity.notify_all();
     }
 

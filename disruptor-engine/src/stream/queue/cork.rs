@@ -56,8 +56,8 @@ pub fn corked<T>(publish: impl FnOnce() -> T) -> (T, Option<Cork>) {
 /// Decides whether the sync of the events that were just appended waits until a `Cork` is dropped. That
 /// happens only inside [`corked`]. If this returns false, the caller must start the sync.
 ///
-/// `has_cork` is the queue's flag that a cork for it exists. If none does, this tries to make one for
-/// `corked` to return, and then sets the flag.
+/// `has_cork` says whether the queue already has a cork. If it has none, this tries to make one for `corked`
+/// to return, and sets `has_cork`. `queue` returns the queue, or `None` if the queue is being dropped.
 #[inline]
 pub(super) fn holds_back(has_cork: &mut bool, queue: impl FnOnce() -> Option<Arc<Queue>>) -> bool {
     if !IS_CORKED.get() {
