@@ -53,7 +53,8 @@ impl Runner {
     }
 
     /// Makes the job run once more, on its current thread or on a new one, unless the job is done. If the OS
-    /// can't create a thread, a runner with a policy schedules a retry, and any other returns the error.
+    /// can't create a thread, this schedules a retry on the timer of the idle `policy`. A runner without a
+    /// policy has no timer, so it returns the error.
     fn ensure_thread(self: Arc<Self>) -> io::Result<()> {
         let mut state = lock(&self.state);
         // `run` calls the job only while this flag is set, so a new thread needs it too.

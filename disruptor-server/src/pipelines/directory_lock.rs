@@ -17,8 +17,8 @@ impl DirectoryLock {
     /// left.
     pub(crate) fn take(directory: &Path) -> io::Result<Self> {
         match files::create_directories(directory) {
-            // The path exists, but isn't a directory. For a broken symlink, `fs::metadata` below reports the
-            // error.
+            // The path exists, but isn't a directory. A later step reports that: `fs::metadata` below for a
+            // broken symlink, and the caller's first use of the directory for a plain file.
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
             created => created?,
         }
@@ -73,7 +73,8 @@ fn lock_if_supported(directory: &File) -> io::Result<()> {
 fn remove_unfinished_restores(directory: &Path, file: &File) {
     let restores = directory.join(UNFINISHED_RESTORES);
     if restores.exists() {
-        // A restore may have moved its pipeline into `directory` without syncing that move, so sync it now.
+        // A restore might have ended after moving its pipeline into `directory`, but before syncing the move.
+        // Sync it now, or a later power failure could remove that pipeline with its acknowledged events.
         // Ignore an error, because the pipelines report a failing disk when they are opened.
         let _ = file.sync_all();
         // If `restores` can't be removed, it only takes up space.

@@ -165,11 +165,12 @@ impl<D: Declaration> Registration<D> {
         }
     }
 
-    /// Without `opening`, registers this connection with the gate, which closes the client's earlier
-    /// connection. With `opening`, logs that entry to open a session. Then waits until the service has
-    /// processed the whole log, and so all earlier calls of the client.
+    /// Waits until the service has processed the whole log, and so all earlier calls of the client. Returns
+    /// the receipt of the log's last entry, and what the service knows of the client's calls.
     ///
-    /// Returns the receipt of the log's last entry, and what the service knows of the client's calls.
+    /// A connection first calls this without `opening`. That registers the connection with the gate, and
+    /// closes the client's earlier connection. If the client needs a new session, the connection calls this
+    /// again with `opening`, the entry that opens the session. That entry is logged before the wait.
     async fn catch_up(
         &self,
         since: Option<Sequence>,
@@ -177,12 +178,12 @@ impl<D: Declaration> Registration<D> {
     ) -> Result<(Receipt, Answer<Resumed<D::Reply>>), CallError> {
         let Self { shared, client, mailbox } = self;
         let opening = opening.map(|entry| Opening { entry, arrived: Instant::now() });
-        let (previous, answer) = loop {
+        let (last_receipt, answer) = loop {
             // Listen before the attempt, so that no change after a refusal is missed.
             let changed = shared.gate.changed();
             let (promise, answer) = promise(None);
             match shared.gate.add_connection(mailbox, Connect { client: *client, since, promise }, opening) {
-                Ok(previous) => break (previous, answer),
+                Ok(last_receipt) => break (last_receipt, answer),
                 Err(CallError::Busy) => changed.await,
                 Err(error) => return Err(shared.explain(error)),
             }
@@ -190,7 +191,7 @@ impl<D: Declaration> Registration<D> {
         // The collector fulfils the promise, but it runs only when the ring has a new slot. So send a marker,
         // which is a slot without a log entry, in case the service is idle.
         shared.send_marker();
-        Ok((previous, answer.await?))
+        Ok((last_receipt, answer.await?))
     }
 
     /// Looks for the client's session, after [`catch_up`](Self::catch_up), and attaches to the session if it
@@ -233,13 +234,13 @@ impl<D: Declaration> Connection<D> {
     ) -> Result<Self, CallError> {
         let registration =
             Registration { shared: Arc::clone(shared), client, mailbox: Arc::new(Mailbox::new()) };
-        let (ring_slots, max_event_bytes) = log_limits(shared)?;
+        let (queue_capacity, max_event_bytes) = log_limits(shared)?;
         let run = if session.is_some() { shared.run() } else { None };
         // The client has returned, so keep its session from expiring while this function waits for the
         // service. That lasts until `_hold` is dropped.
         let _hold = run.and_then(|run| Hold::new(&run.ports.sessions, client));
-        // A build has a grace period only if it enables sessions. Without one, it opens no session. But a
-        // client may still resume a session that an earlier build has opened.
+        // `grace` is set only if this build enables sessions. Even if it doesn't, a client can resume a
+        // session that an earlier build has opened. `resume.session` then names that session.
         let opens_sessions = shared.config.grace.is_some();
         let start = match session {
             Some(resume) if opens_sessions || resume.session.is_some() => {
@@ -256,7 +257,7 @@ impl<D: Declaration> Connection<D> {
             resumed,
             sequence,
             // A client may fill at most half of the log's queue, to leave room for other clients.
-            max_calls: (ring_slots / 2).clamp(1, MAX_CALLS),
+            max_calls: (queue_capacity / 2).clamp(1, MAX_CALLS),
             max_input_bytes: max_event_bytes.saturating_sub(ENVELOPE_BYTES + caller_bytes),
             next: 0,
             previous,
@@ -453,7 +454,7 @@ impl<D: Declaration> Connection<D> {
         arrived: Instant,
         inputs: impl ExactSizeIterator<Item = &'a [u8]> + Clone,
     ) -> Result<(), CallError> {
-        let end = self.check_in_turn(first, inputs.len(), acknowledged)?;
+        let end = self.check_numbers(first, inputs.len(), acknowledged)?;
         // The calls `first..first_new` are retries, and the calls `first_new..end` are new.
         let first_unknown_to_service = self.resumed.next;
         let first_new = first_unknown_to_service.clamp(first, end);
@@ -476,7 +477,7 @@ impl<D: Declaration> Connection<D> {
     /// Checks that the client may send `count` calls with the numbers from `first` on. Returns the number
     /// after the last of them.
     #[inline]
-    fn check_in_turn(&self, first: u64, count: usize, acknowledged: u64) -> Result<u64, CallError> {
+    fn check_numbers(&self, first: u64, count: usize, acknowledged: u64) -> Result<u64, CallError> {
         let max_calls = self.max_calls as u64;
         if let Some(end) = first.checked_add(count as u64)
             && first >= self.next
@@ -491,8 +492,8 @@ impl<D: Declaration> Connection<D> {
         Err(CallError::Invalid { reason })
     }
 
-    /// Logs calls that the service doesn't have yet, with the numbers from `number` on. Fails if the client's
-    /// session had ended before it connected, because the connection then answers only retries.
+    /// Logs calls that the service doesn't have yet, with the numbers from `number` on. Fails if the session
+    /// had ended before the client connected, because the connection then answers only retries.
     #[inline]
     fn log_new_calls<'a>(
         &mut self,
@@ -505,7 +506,8 @@ impl<D: Declaration> Connection<D> {
             return Err(CallError::SessionClosed);
         }
         let Registration { shared, client, mailbox } = &self.registration;
-        // The log stores the client and the numbers as text, in the first call's field `causation`.
+        // Only the first call's entry names the client, `number` and `acknowledged`. They are stored as text,
+        // in the event's field `causation`.
         let call = ClientCall { client: *client, number, acknowledged };
         self.causation.clear();
         call.encode(&mut self.causation);
@@ -546,16 +548,15 @@ impl<D: Declaration> Connection<D> {
         Poll::Ready(Ok(()))
     }
 
-    /// Updates the two values that `has_messages` compares: the sequence of the session's next message, and
-    /// `messages_end`, below which messages may be sent. The collector allows the messages of the entries
-    /// below `released_end` to be sent.
+    /// Works out which of the session's messages can be sent now, for `has_messages`. A message has the
+    /// sequence of the entry that sent it. The collector has released the messages below `released_end`.
     #[inline]
     fn find_due_messages(&mut self, released_end: Sequence) {
         let Some(attachment) = &mut self.attachment else { return };
-        // This looks up the sequence of the next message, and consumes nothing.
+        // This updates `attachment.next_sequence`, the sequence of the next message. It consumes nothing.
         attachment.look_ahead();
-        // After a reconnect, the client may still resend its calls from `first_to_resend` on. No message may
-        // overtake the stored reply to such a call, so hold messages back from the first such reply on.
+        // After a reconnect, the client might still resend its calls from `first_to_resend` on. Messages must
+        // not overtake the stored replies to those calls, so stop at the first of those replies.
         let first_to_resend = self.next.max(self.acknowledged);
         self.messages_end = match self.resumed.first_sequence(first_to_resend) {
             Some(sequence_of_reply) => sequence_of_reply.min(released_end),

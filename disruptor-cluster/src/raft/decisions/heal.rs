@@ -56,12 +56,13 @@ fn need_for_events(lost: &Lost, checkpoint: &Checkpoint) -> Need {
     if checkpoint.applied.last.is_none() {
         return Need::Patch(lost.events.end);
     }
-    // The log has the events from this sequence on.
+    // The checkpoint counts on the journal for the events below this sequence. Raft's log has the rest.
     let log_start = checkpoint.applied.next;
     if lost.events.start >= log_start {
         Need::Cut
     } else if lost.is_at_end {
-        // No event follows the gap, so the journal must be filled up to where the log takes over.
+        // Nothing intact follows the gap, so events after `lost.events` might be lost too. Fill the journal
+        // up to where the log takes over.
         Need::Patch(log_start)
     } else {
         Need::Patch(lost.events.end)

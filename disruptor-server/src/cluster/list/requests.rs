@@ -124,14 +124,15 @@ impl Cluster {
     }
 
     /// Fails if a server still has a replica with this name, although the list has lost the pipeline's entry.
-    /// That server is about to restore the missing entry, so a new pipeline must not take the name.
+    /// That server is about to restore the missing entry, so a new pipeline must not take the name. The
+    /// caller has checked that `slot` holds no entry.
     pub(super) fn ensure_unused(&self, name: &str, slot: &Slot) -> Result<(), Refusal> {
         let members = self.membership.members();
         if self.has(name) {
             return Err(still_held(name, self.node()));
         }
-        // The name has no pipeline, so a slot that isn't vacant records a deletion. Other servers' replicas
-        // are then leftovers, and don't count.
+        // A slot that isn't vacant records a deletion. Other servers' replicas are then leftovers of the
+        // deleted pipeline, and don't count.
         if slot.content != Content::Vacant {
             return Ok(());
         }

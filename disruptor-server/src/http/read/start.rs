@@ -53,6 +53,7 @@ impl Beginning {
             // A reader that resumes continues after its last event, whatever the parameters select.
             (Some(last), _) => last.sequence.saturating_add(1),
             (None, Start::At(sequence)) => sequence,
+            // `Start::Live` doesn't occur: `from_parameters` turns `from=live` into `Start::At`.
             (None, Start::First | Start::Live) => oldest,
         };
         // A reader that names its first event must get exactly that one. Others take what retention has left.
@@ -67,11 +68,11 @@ impl Beginning {
     /// with this id. `follows` says whether the reader waits for new events.
     pub(super) fn event_before(&self, hosted: &Hosted, follows: bool) -> LastEvent {
         let sequence = self.sequence - 1;
-        // An id has the event's time, which tells the event from one of a recreated pipeline. If the reader
-        // resumes, `last` is this very event, and may have the time already.
+        // The time distinguishes the event from one with the same sequence in a recreated pipeline. If the
+        // reader resumes, `self.last` is the id of this very event, and might have the time already.
         let mut time = self.last.and_then(|last| last.time);
         if follows && time.is_none() {
-            // This lookup may have to read a whole segment.
+            // This lookup can read a whole segment. A reader that doesn't follow gets an id without a time.
             time = hosted.time_of(sequence);
         }
         LastEvent { sequence, time, instance: hosted.instance }
@@ -195,9 +196,10 @@ fn gone(app: &App, hosted: &Hosted, wanted: Sequence, first: Sequence) -> ApiErr
     ApiError::gone(detail, first).help(format!("{elsewhere}skip the earlier outputs with ?from={first}"))
 }
 
-/// Returns why a service's earliest outputs can be missing, as the words after "because". Besides retention,
-/// this server may have started the service from a snapshot, and so lack the outputs of earlier calls.
-/// Returns `None` if retention is the only possible cause, as it is for any other pipeline.
+/// Returns why a service's earliest outputs can be missing, as the words after "because". One cause is
+/// retention. The other is that this server started the service from a snapshot, and so lacks the outputs of
+/// earlier calls. Returns `None` if the usual error, which blames retention, applies: for a pipeline that
+/// isn't a service's outputs, and for outputs with limited retention on a server without a cluster.
 fn cause_of_missing_outputs(app: &App, pipeline: &Pipeline) -> Option<&'static str> {
     let definition = pipeline.spec();
     // A service consists of two pipelines: its log and its outputs.

@@ -148,8 +148,8 @@ impl Known {
         !looks_truncated
     }
 
-    /// Whether a new leader should expect this file, because another server may have read it and may still
-    /// have it.
+    /// Whether a new leader should expect to find a copy of this file. That is so if a former leader might
+    /// have read the file, and might still have it.
     pub(super) fn is_inheritable(&self) -> bool {
         if self.is_left_out {
             return false;
@@ -157,8 +157,8 @@ impl Known {
         if !self.is_gone {
             return true;
         }
-        // The file is gone here. With `is_elsewhere`, that is only because a new leader never had it. Another
-        // server may then still have it, unless a different file has taken its name.
+        // `is_elsewhere` means that the file was marked as gone only by a leader that never had it. The
+        // server that read the file might still have it, unless a different file has taken its name.
         self.is_elsewhere && !self.is_replaced
     }
 
@@ -207,7 +207,8 @@ impl Known {
         let head_bytes = start.len().min(fingerprint.length as usize);
         self.set_head(&start[..head_bytes]);
         if self.was_read_by_first_release(entry) {
-            // Count all of the content as read, so that `consumed` returns its whole length.
+            // That release has read the file to its end. `consumed` is at least `replay`, so this counts all
+            // of the content as read.
             self.replay = fingerprint.length;
         }
         self.fingerprint = Some(fingerprint);
@@ -236,8 +237,8 @@ impl Known {
     /// Records that the file is present, with the name and the id of `entry`.
     pub(super) fn found_as(&mut self, entry: &Entry) {
         // `is_replaced` says that another file has taken this file's name, and finding the file normally
-        // clears that. But a held entry is only an open handle of a file that has lost its name. If it still
-        // carries the old name, the flag must stay.
+        // clears that. The exception is a *held* entry: a file that was deleted or renamed, and that the
+        // input still has open. If `entry.name` is just the name that the file has lost, the flag must stay.
         let is_only_held_open = self.name == entry.name && entry.is_held();
         if !is_only_held_open {
             self.is_replaced = false;
@@ -314,7 +315,8 @@ impl AllKnown {
             // A format such as CSV has no offset, so only `size` shows that the file was read to its end.
             let was_read_without_offset = known.offset == 0 && known.size > 0 && !known.is_invalid;
             if was_read_without_offset {
-                // Record that all of the file's bytes, and so all of its published events, were read.
+                // Such a format keeps its progress in `replay`, the bytes that were read, and in `events`,
+                // the number of events in those bytes.
                 known.replay = known.size;
                 known.events = known.published;
             }
@@ -331,8 +333,8 @@ impl AllKnown {
         self.files.iter().map(|known| known.origin.as_str()).collect()
     }
 
-    /// Lets the unread file with this number take over the CSV schema of its predecessor, because a program
-    /// may not write the header again after its log is rotated. Returns whether a schema was moved.
+    /// Lets the unread file with this number take over the CSV schema of its predecessor, because some
+    /// programs don't write the header again after their log is rotated. Returns whether a schema was moved.
     pub(super) fn inherit(&mut self, number: u64) -> bool {
         let Some(known) = self.get(number) else { return false };
         let is_unread = known.published == 0 && known.consumed() == 0;

@@ -144,7 +144,7 @@ impl Open {
         // Let the stages that are already running finish.
         let mut state =
             self.wait(stopper, |state| state.has_markers() && claimed_at.elapsed() < ISOLATION_TIMEOUT);
-        // `claim_turn` has put the turn's start in the future, to cover the wait above. Set the real start,
+        // `claim_turn` has dated the turn ahead, so that it couldn't expire during the wait. Start it afresh,
         // so that the suspect runs alone for up to `ISOLATION_TIMEOUT` from now.
         state.turn = Some(Turn { suspect: place.id, began: Instant::now() });
         let slot = self.set_marker(&mut state, place);

@@ -76,9 +76,10 @@ impl<D: Declaration> Run<D> {
     fn follow_notes(&self) -> Result<(), RunError> {
         let ports = &self.handle.ports;
         let mut watch = lock(&self.handle.watch);
-        // Mark the effects that the leader doesn't have. On a standby, they skip their calls instead of
-        // waiting for the leader.
+        // Mark the effects that this build has and the leader's doesn't. On a standby, such an effect passes
+        // over its calls instead of waiting for the leader.
         effects::compare(&self.log, ports, &watch.planned);
+        // Check for new decisions of the operator, such as a skip, and adopt the leader's manifest.
         watch.follow(&self.log, ports, self.log.committed())?;
         Ok(())
     }
@@ -102,7 +103,7 @@ impl<D: Declaration> Run<D> {
     /// so that the next run starts from the leader's states.
     fn adopt_snapshot(&mut self) -> Result<(), RunError> {
         let Some(new_build_from) = self.adopts_snapshot_after() else { return Ok(()) };
-        // With this option, the next run wouldn't load the snapshot anyway.
+        // With `ignores_snapshots`, the next run wouldn't load the snapshot anyway.
         if self.shared.config.ignores_snapshots {
             return Ok(());
         }
@@ -116,7 +117,8 @@ impl<D: Declaration> Run<D> {
         if self.shared.gate.processed() < snapshot_end {
             return Ok(());
         }
-        // Try each snapshot once: if the next run can't use it, that run waits for another.
+        // Try each snapshot only once. If an earlier run has already ended for this one, it couldn't be
+        // used, so wait for a newer one.
         if current.adopted_snapshot == snapshot_end {
             return Ok(());
         }
@@ -161,14 +163,14 @@ impl<D: Declaration> Run<D> {
     /// Lets the service write its own entries to the log, which ends at `end`, and marks the run as live.
     fn allow_own_entries(&self, end: Sequence) {
         let ports = &self.handle.ports;
-        // The gate needs the due time of the first scheduled call. A stage in another process may have sent
-        // it, so read those messages first.
+        // The gate needs the due time of the first scheduled call. A stage in another process might have
+        // scheduled that call, so first receive what such stages have reported.
         ports.receive();
         self.shared.gate.connect(&self.log, ports.due().call);
         let was_live = ports.is_live.set(true);
         assert!(!was_live, "a run goes live once");
-        // `live_from` says that no other replica has answered a call from that sequence on. If an earlier run
-        // has set it, that sequence stays.
+        // `live_from` says that no other replica has answered a call from that sequence on. A value from an
+        // earlier run of the same leadership is still true, so keep it. `supervise` clears any older value.
         lock(&self.shared.current).live_from.get_or_insert(end);
     }
 
@@ -221,15 +223,15 @@ impl<D: Declaration> Run<D> {
 
     /// Fails unless the run may go live with its planned manifest, and a log that ends at `end`.
     fn check_plan(&self, watch: &Watch, end: Sequence) -> Result<(), RunError> {
-        // A change such as a new stateful stage must take effect at `end`. If the plan has another sequence
-        // for such a change, a new run must plan again.
+        // A change, such as a new stateful stage, must take effect at `end`. The plan can have another
+        // sequence for it if this replica planned as a standby, or if the log's end has moved since.
         if watch.is_premature(end) {
             return Err(RunError::Replan);
         }
         let was_planned_as_standby = watch.planned_at.is_none();
         if was_planned_as_standby {
-            // Fail if the plan removes an effect that still has calls to handle, unless `removed_stage`
-            // allows that. Only a leader can tell, so the check was left out when the plan was made.
+            // Fail if the plan removes an effect that still has calls to handle, unless the option
+            // `removed_stage` names it. A standby can't check that when it plans, because its positions lag.
             pending_effect(&watch.stored, &watch.planned, &self.log.pending_effects()?, &self.shared.config)?;
         }
         Ok(())
@@ -274,9 +276,9 @@ impl<D: Declaration> Run<D> {
         let has_channels = !D::TARGETS.is_empty();
         let has_overdue_call = || self.handle.ports.due().call <= nanos(SystemTime::now());
         if has_channels && has_overdue_call() {
-            // A scheduled call is overdue. The tick is an entry that moves the log's time to the present.
-            // Without it, the messages that the call sends would carry the call's old due time. After a
-            // restore from a backup, a halted channel could take them for old messages.
+            // The tick moves the log's time to the present. Without it, the messages that the overdue call
+            // sends would carry the call's old due time. That matters after a restore from a backup: a halted
+            // channel then resumes by skipping messages that are no newer than the receiver's last one.
             drop(gate.append(Entry::Tick, SystemTime::now()));
         }
         // Overdue timers of all workers fire before the first call.
