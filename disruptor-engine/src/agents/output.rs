@@ -7,7 +7,7 @@
 //!
 //! An output's *cause* is the sequence of the message that the agent was handling, and its *index* is its
 //! number among the outputs of that cause. Its *root* is the first message in the chain of causes. The
-//! *outbox* holds up to `room` outputs while the ring is full.
+//! *outbox* holds up to `outbox_capacity` outputs while the ring is full.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -37,7 +37,7 @@ pub(super) struct Output<M: MessageType> {
     agent: Arc<str>,
     publisher: TypedPublisher<M>,
     outbox: VecDeque<Waiting<M>>,
-    room: usize,
+    outbox_capacity: usize,
     when_full: WhenFull,
     shared: Arc<Shared>,
     /// The message that caused the agent's most recent output, or -1.
@@ -45,7 +45,7 @@ pub(super) struct Output<M: MessageType> {
     /// The number of messages that the agent has published for `cause` in this attempt.
     index: usize,
     /// The last message that failed, or -1.
-    failed: Sequence,
+    failed_cause: Sequence,
     /// The number of outputs that the agent published for that message before it failed.
     failed_outputs: usize,
     /// Whether the current message is part of a replay.
@@ -76,13 +76,13 @@ impl<M: MessageType> Output<M> {
             agent: settings.name.as_str().into(),
             publisher,
             outbox: VecDeque::new(),
-            room: settings.outbox_messages,
+            outbox_capacity: settings.outbox_messages,
             when_full: settings.when_full,
             shared,
-            // In `cause` and `failed`, -1 stands for no message.
+            // In `cause` and `failed_cause`, -1 stands for no message.
             cause: -1,
             index: 0,
-            failed: -1,
+            failed_cause: -1,
             failed_outputs: 0,
             is_replay: false,
             in_log: None,
@@ -117,12 +117,12 @@ impl<M: MessageType> Output<M> {
         if !has_current_cause {
             return;
         }
-        let has_failed_before = self.failed == self.cause;
+        let has_failed_before = self.failed_cause == self.cause;
         if has_failed_before {
             // An earlier attempt may have got further than this one.
             self.failed_outputs = self.failed_outputs.max(self.index);
         } else {
-            self.failed = self.cause;
+            self.failed_cause = self.cause;
             self.failed_outputs = self.index;
         }
         // Clear the cause, so that `publish` numbers the retry's outputs from 0 again.
@@ -132,13 +132,13 @@ impl<M: MessageType> Output<M> {
     /// Returns `reason`, the text of the handler's error. If the outbox is full and `reason` quotes
     /// `PublishError::Full`, that quote is replaced with a text that names the fix.
     fn explain_full_outbox(&self, reason: String) -> String {
-        if self.outbox.len() < self.room {
+        if self.outbox.len() < self.outbox_capacity {
             return reason;
         }
         let with_fix = format!(
             "the ring and the agent's outbox of {} messages are full: raise `AgentOptions::outbox` or \
              `EngineBuilder::ring`",
-            self.room
+            self.outbox_capacity
         );
         reason.replace(&PublishError::Full.to_string(), &with_fix)
     }
@@ -174,7 +174,7 @@ impl<M: MessageType> Output<M> {
     fn was_published_before(&self) -> bool {
         let output = (self.cause, self.index);
         let is_in_log = self.in_log.as_ref().is_some_and(|outputs| outputs.contains(&output));
-        let is_from_failed_attempt = self.failed == self.cause && self.index < self.failed_outputs;
+        let is_from_failed_attempt = self.failed_cause == self.cause && self.index < self.failed_outputs;
         is_in_log || is_from_failed_attempt
     }
 
@@ -192,7 +192,7 @@ impl<M: MessageType> Output<M> {
         if is_outbox_empty && self.try_publish(message, &root, due)? {
             return Ok(());
         }
-        if self.outbox.len() < self.room {
+        if self.outbox.len() < self.outbox_capacity {
             let (cause, index) = (self.cause, self.index);
             let root = root.into_owned();
             self.outbox.push_back(Waiting { message: message.take(), cause, index, root, due });
@@ -269,6 +269,7 @@ impl<M: MessageType> Output<M> {
     /// Waits until all outputs are committed. If some are lost, this returns `Failure::Rewind`, so that the
     /// supervisor redelivers the messages from the stored position on, which publishes those outputs again.
     pub(super) fn sync(&mut self, stream: &StreamCore) -> Result<(), Failure> {
+        // This loop doesn't spin, because `try_settle_outputs` waits briefly before it returns false.
         while !self.try_settle_outputs()? {
             // When stopping, don't wait for a disk that can't be written.
             if self.shared.stops() && stream.is_unavailable() {
@@ -301,13 +302,14 @@ impl<M: MessageType> Output<M> {
         true
     }
 
-    /// Prepares for a start of a durable agent at `position`. It makes sure that `in_log` has the outputs
-    /// that the messages from there on have already published, so that they aren't published twice. The log
-    /// is read the first time, and again after the journal has lost outputs.
+    /// Prepares for a start of a durable agent at `position`. The log may already have outputs whose cause is
+    /// at or after `position`. This lists them in `in_log`, so that they aren't published twice.
     pub(super) fn restart(&mut self, stream: &StreamCore, position: Sequence) -> Result<(), Failure> {
         if self.has_reported_loss() {
             self.forget_outputs();
         }
+        // Read the log only at the first start, and again after the journal has lost outputs. After an
+        // ordinary failure, `failed_outputs` tells the retry which outputs to skip.
         if self.in_log.is_some() {
             return Ok(());
         }
@@ -330,7 +332,7 @@ impl<M: MessageType> Output<M> {
         self.has_lost = false;
         self.in_log = None;
         self.cause = -1;
-        self.failed = -1;
+        self.failed_cause = -1;
         self.failed_outputs = 0;
     }
 

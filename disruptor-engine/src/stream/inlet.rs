@@ -77,7 +77,7 @@ impl Inlet {
     pub(super) fn queue(&mut self, core: &StreamCore, waits: bool) -> Result<&Queue, PublishError> {
         match &mut self.queue {
             Some(queue) => Ok(queue),
-            vacant => Ok(vacant.insert(core.join(waits)?)),
+            vacant => Ok(vacant.insert(core.current_queue(waits)?)),
         }
     }
 
@@ -91,7 +91,7 @@ impl Inlet {
         let waits = false;
         match &mut self.queue {
             Some(queue) => Ok(queue),
-            vacant => Ok(vacant.insert(core.join(waits)?)),
+            vacant => Ok(vacant.insert(core.current_queue(waits)?)),
         }
     }
 
@@ -168,17 +168,17 @@ fn wait_for_memory(reservation: &mut Reservation, bytes: usize, queue: &Queue) -
 }
 
 impl StreamCore {
-    /// Returns the current queue for a publisher, and fails on a standby. An idle stream is woken. Until it
-    /// has a queue, this waits if `waits` is true, and otherwise returns `Full`.
+    /// Returns the current queue for a publisher, and fails on a standby. An idle stream has no queue until
+    /// it has woken. This wakes it, and then waits if `waits` is true, and otherwise returns `Full`.
     #[cold]
-    fn join(&self, waits: bool) -> Result<Arc<Queue>, PublishError> {
+    fn current_queue(&self, waits: bool) -> Result<Arc<Queue>, PublishError> {
         if self.is_standby() {
             return Err(PublishError::Standby);
         }
         loop {
             match self.join_any() {
                 Err(PublishError::Full) if waits => self.wait_for_queue(),
-                joined => return joined,
+                result => return result,
             }
         }
     }
@@ -276,6 +276,7 @@ impl StreamCore {
         let first = appender.next_sequence();
         // Record the events' keys, so that conditional appends see them before they are committed.
         self.in_flight.add(Encoded::new(stored, ends), epoch, first, &self.signal);
+        // Only a large buffer has `offsets`: see `Prepared::new`.
         let batch = if let Some(offsets) = offsets {
             appender.adopt(std::mem::take(stored), offsets)
         } else {
@@ -297,8 +298,8 @@ impl StreamCore {
         if linger.is_zero() || self.has_live_consumers() || has_write_ahead_log {
             return appender.finish(events, Duration::ZERO);
         }
-        // A consumer that goes live later calls `hurry`. If this flag is set, that takes the queue's lock,
-        // and ends the delay.
+        // A consumer that goes live during the delay ends it with `StreamCore::hurry`. That function takes
+        // the queue's lock only if `may_linger` is set, and otherwise does nothing.
         self.may_linger.set();
         appender.finish(events, linger)
     }

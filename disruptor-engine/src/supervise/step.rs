@@ -69,8 +69,8 @@ impl<T: Task> Supervisor<T> {
 
     /// Whether the wait after a [`Step::Idle`] is over.
     pub(super) fn has_work(&self) -> bool {
-        let has_reports_on_window = !self.window.is_empty() && self.task.has_reports();
-        if has_reports_on_window {
+        let has_reports_to_apply = !self.window.is_empty() && self.task.has_reports();
+        if has_reports_to_apply {
             return true;
         }
         if self.window.is_full {
@@ -105,6 +105,7 @@ impl<T: Task> Supervisor<T> {
             Ok(step) => return step,
             Err(failure) => failure,
         };
+        // Recover even if no retry will follow, because `recover` also reports the failure.
         let retry = self.recover(&failure);
         if stops || self.has_ended() { Step::Done } else { retry }
     }
@@ -285,8 +286,8 @@ impl<T: Task> Supervisor<T> {
         self.is_retrying = true;
         self.consumer.next = batch_begin;
         if matches!(failure.cause(), Failure::Rewind(_)) {
-            // Despite its name, `advance` moves the position back here, because the work since the last store
-            // may be lost.
+            // The work since the last store may be lost, so `advance` moves `handled.position` back here. The
+            // restart then sets `consumer.next` again, in `start`.
             self.advance(self.stored);
             self.schedule_restart();
         }

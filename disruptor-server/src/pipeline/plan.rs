@@ -73,9 +73,9 @@ impl Plan {
             options = options.idle(policy.clone());
         }
         let name = definition.name.as_str();
-        // `attach` makes the stream's memory count against the pipeline's account. If the queue exceeds the
-        // memory budget, it fails for a new pipeline or a new size. If it gets the pipeline's name, it
-        // shrinks the queue instead, so that the existing events stay available.
+        // `attach` makes the stream's memory count against the pipeline's account, and refuses a queue that
+        // exceeds the memory budget. With an `existing_name`, it shrinks such a queue instead, so that the
+        // pipeline's events stay available. A new size counts as a new pipeline, and so can be refused.
         let existing_name = has_this_size.then_some(name);
         crate::memory::attach(options, kinds.memory().account(name), existing_name)
             .map_err(|problem| vec![problem])
@@ -105,6 +105,7 @@ fn example_problems(definition: &Definition, flow: &Flow) -> Vec<Problem> {
     for (index, example) in definition.examples.iter().enumerate() {
         let passes = example.passes.keys().map(|stage| (stage, "passes"));
         for (stage, key) in passes.chain(example.refuses.keys().map(|stage| (stage, "refuses"))) {
+            // Every pipeline has the journal, but `names` leaves it out.
             if stage == JOURNAL || flow.names().any(|name| name == stage) {
                 continue;
             }
@@ -122,10 +123,10 @@ fn own_options(definition: &Definition, flow: &Flow) -> Options {
     let mut options = Options::new()
         .ring(definition.size.unwrap_or(DEFAULT_QUEUE_SLOTS))
         .wait(definition.wait_strategy.unwrap_or_default().into());
-    // A stage that routes events to this pipeline gives them ids with this prefix, and may send them again
-    // after a crash. Keep those ids beyond retention, so that the duplicates are still recognized. Stages
-    // can't publish to a service's pipelines, where an id with this prefix would be a caller's idempotency
-    // key.
+    // A stage that routes events to this pipeline gives them ids with `ROUTED_ID_PREFIX`, and may resend them
+    // after a crash. Keep those ids beyond retention, so that the duplicates are still recognized. A
+    // service's pipelines are exempt: no stage can publish to them, so such an id there would be a caller's
+    // idempotency key.
     if definition.service.is_none() {
         options = options.keep_ids(stages::ROUTED_ID_PREFIX);
     }

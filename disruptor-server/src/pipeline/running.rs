@@ -118,8 +118,9 @@ impl Stage {
         let consumer = stream.named(&self.name, Start::First)?;
         let stopper = consumer.stopper();
         let progress = Arc::new(Progress::new(&self.name));
+        let backlog_end = stream.committed();
         // The guard records which event the stage is handling if the process crashes.
-        let guard = self.crashes.guard(&self.name, stream.committed());
+        let guard = self.crashes.guard(&self.name, backlog_end);
         let recipe = self.recipe.clone();
         let view = self.view.clone();
         let lease = self.lease.clone();
@@ -189,9 +190,8 @@ impl Stages {
             crashes: kinds.stages.crashes.of(&definition.name),
             running: Arc::new(Mutex::new(Running::stopped(name, None))),
         };
-        // Skip the stage `replicate`, which the cluster runs itself.
-        let is_own = |name: &&str| !definition.is_replicated() || *name != REPLICATE;
-        Self { stages: plan.flow.names().filter(is_own).map(stage).collect() }
+        let is_run_by_cluster = |name: &str| definition.is_replicated() && name == REPLICATE;
+        Self { stages: plan.flow.names().filter(|name| !is_run_by_cluster(name)).map(stage).collect() }
     }
 
     pub(super) fn start(&self, stream: &Stream) {
@@ -238,8 +238,8 @@ impl Stages {
         }
     }
 
-    /// Whether the pipeline has stages and all of them were told to stop. Returns `None` if the stages were
-    /// never started.
+    /// Whether the pipeline has stages and all of them were told to stop. Returns `None` if any stage was
+    /// never started, and so has no stopper.
     pub(super) fn is_stopped(&self) -> Option<bool> {
         let mut is_stopped = !self.stages.is_empty();
         for stage in &self.stages {

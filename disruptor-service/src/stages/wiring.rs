@@ -142,9 +142,9 @@ impl<D: Declaration> Wiring<D> {
         }
         let mut stateful = self.new_worker(stage, worker, &recorded, guard, sharing, state);
         self.load_worker(&mut stateful, &recorded.id, worker).map_err(unloadable)?;
-        // `park` lets queries read the state until the first batch. The state includes the entries up to the
-        // one before this run.
-        stateful.park(first_of_run - 1);
+        // `park` lets queries read the state until the first batch.
+        let last_in_state = first_of_run - 1;
+        stateful.park(last_in_state);
         Ok(stateful)
     }
 
@@ -210,9 +210,9 @@ impl<D: Declaration> Wiring<D> {
         check_scheduled_calls::<D>(&stateful.context.timers)
     }
 
-    /// Takes the fingerprint of an initial state, so that the worker can detect later whether the state's
-    /// clones share data. If they do, snapshots must not replay the log on a clone, because that would change
-    /// the live state.
+    /// Takes the fingerprint of an initial state. The worker keeps a clone of that state that no call
+    /// touches, so a change of its fingerprint shows that the clones share data. A snapshot then must not be
+    /// made by replaying the log on a clone, because the replay would change the live state.
     fn prepare_sharing_check<S: State>(&self, guard: &Guard, state: &S) -> SharingCheck {
         // `guard.save` stores nothing. It runs the closure under the guard, so a panic becomes an error.
         let Ok(saved) = guard.save(|| save_unchecked(state)).flatten() else {
@@ -250,8 +250,8 @@ impl<D: Declaration> Wiring<D> {
             stopwatch: Stopwatch::new(&self.ports.handler_times[stage]),
             ports: Arc::clone(&self.ports),
             port: port.expect("the declaration lists this effect"),
-            // A side run is an earlier run that was set aside because an effect is stuck. It still runs the
-            // effects, so with `MAX` this run's effect treats every call as handled.
+            // The effect skips the calls below `next`. It must skip all calls if there is a side run: an
+            // earlier run that was set aside because an effect is stuck, and that still runs the effects.
             next: if self.ports.has_side_run.get() { Sequence::MAX } else { *first },
             released: *first,
             works_in_batches: takes_end_of_batch,

@@ -201,8 +201,8 @@ impl Hashes {
     /// Fails if the record's entries have changed the scheduled calls in another way than on the leader.
     fn compare_schedule(&self, logged_at: Sequence, leader: &LeaderHashes<'_>) -> Result<(), Failure> {
         let LeaderHashes { from, to, .. } = *leader;
-        // The record begins before a stage was removed or resharded, so this build can't reproduce what its
-        // entries scheduled.
+        // Skip a record with entries from before a stage was removed or resharded. This build can't reproduce
+        // what those entries scheduled.
         if from < self.compares_schedule_from {
             return Ok(());
         }
@@ -277,8 +277,9 @@ pub(crate) struct SnapshotHashes(VecDeque<SnapshotHash>);
 impl SnapshotHashes {
     const KEPT_HASHES: usize = 8;
 
-    /// Remembers the hash of a snapshot, which is this replica's or the leader's. Fails if a remembered hash
-    /// of the same snapshot, from a build with the same version, differs.
+    /// Remembers this replica's or the leader's hash of a snapshot. Fails if it differs from a remembered
+    /// hash of the same snapshot. Builds with different versions may save different bytes, so their hashes
+    /// aren't compared.
     pub(crate) fn verify(&mut self, new: SnapshotHash) -> Result<(), Failure> {
         if self.0.iter().any(|old| old.next == new.next && old.build == new.build && old.hash != new.hash) {
             return Err(diverged(new.next - 1, "the saved state differs"));

@@ -57,17 +57,16 @@ impl Replica {
         if self.history().is_some() {
             return Ok(());
         }
-        // `self.salvaged` marks the end of the events that this replica has only in a former Raft log. A
-        // recovery may have dropped such events although this replica has acknowledged them, and the
-        // application may have stored their results, such as a service's outputs. So they must be compared if
-        // the leader's history comes from a recovery, and isn't the one from which this replica's events come
-        // (`past`). Within one history, the leader either has those events too, or they were never committed.
-        let follows_recovery = history.generation > 0 && self.past.history() != Some(history);
-        let salvaged = if follows_recovery { self.salvaged } else { None };
+        // `self.past` says from which history this replica's events come.
+        let crosses_recovery = history.generation > 0 && self.past.history() != Some(history);
+        // Salvaged events are those that this replica has only in a former Raft log. A recovery may have
+        // dropped them, although this replica has acknowledged them. The application may even have stored
+        // their results, such as a service's outputs. So across a recovery, compare them with the leader's.
+        // Within one history that is needless: the leader has them too, or they were never committed.
+        let salvaged = if crosses_recovery { self.salvaged } else { None };
         let has_events = self.machine.stream.committed() > 0 || salvaged.is_some();
-        // Compare this replica's events with the leader's, even if they come from the leader's history. This
-        // replica may be a restored copy of the group's only voter, and may have accepted other events since
-        // the restore.
+        // The stream's events, in contrast, are compared even within one history. This replica may be a
+        // restored copy of the group's only voter, and may have accepted other events since the restore.
         let can_join = !has_events || {
             let leaders_stream = self.origin(peer.member.disk, leader.history).await?;
             leaders_stream.continues(&self.machine, salvaged).await?
@@ -85,13 +84,14 @@ impl Replica {
 
     /// Asks the leader for each change of its `View`, and stores the replies in `self.following`. The watch
     /// ends when the leader is gone or replaced, or this replica leads. Returns whether this replica was
-    /// following the leader at that moment.
+    /// following the leader until then. It wasn't if there is no `known_view`, or if the last reply came when
+    /// a successor was already known.
     async fn watch_leader(&self, peer: &Peer, leader: &Standing) -> bool {
         let mut reports = self.report.subscribe();
         // This future keeps the end of the leader's events up to date in `self.following`. It is created
         // outside the loop, so that its call stays open from one `watch_once` to the next.
         let mut tracking = pin!(self.track_end(peer));
-        // The view in the leader's last reply.
+        // The view in the leader's last reply. `None` before the first reply, and after an overdue commit.
         let mut known_view = None;
         let was_following = loop {
             let event = self.watch_once(peer, leader, known_view, &mut reports, tracking.as_mut()).await;
@@ -139,8 +139,8 @@ impl Replica {
     ) -> WatchEvent {
         let report = reports.borrow_and_update().clone();
         let has_replied = known_view.is_some();
-        // A successor is a leader that has won a later election. Before this leader's first reply, a
-        // successor doesn't end the wait, because `watch_leader` checks for one when that reply comes.
+        // A successor is a leader that has won a later election. It ends the wait only if there is a
+        // `known_view`. Otherwise `watch_leader` checks for a successor once the reply has come.
         let has_ended = || (self.knows_successor_of(leader) && has_replied) || self.leading().is_some();
         tokio::select! {
             biased;
@@ -177,6 +177,7 @@ impl Replica {
         let vote = self.vote();
         // There is a lease to end only if another replica has won the election.
         if vote.is_won && vote.leader != self.id {
+            // Only the target of a handover waits for this entry, and this replica isn't the target.
             let last_log_id = None;
             let request = TransferLeaderRequest::new(vote.into(), vote.leader, last_log_id);
             // This fails only if openraft has stopped, which ends this replica's run anyway.
@@ -221,7 +222,8 @@ impl Replica {
                 }
             });
         }
-        // A failed call only ends the updates, because a leader of an earlier release fails every such call.
+        // A failed call must not end the watch of the leader, because a leader of an earlier release fails
+        // every `WatchLag`. So only the updates of `end` stop.
         std::future::pending().await
     }
 }

@@ -207,10 +207,10 @@ impl Applied {
     fn note_saved_state(&mut self, part: &Part) {
         // Forget the consumer's previous state, which this one replaces even if it isn't remembered below.
         self.large_states.remove(&part.consumer);
-        // A group or a note can change without a new sequence, so it is always sent again. `is_awaited`
-        // recognises both by name. It excludes the notes that hold a service's snapshot.
-        let is_group_or_note = is_awaited(&part.consumer);
-        if part.total >= LARGE_STATE_BYTES && !is_group_or_note {
+        // Consumer groups and notes can change without a new sequence, so a new leader must always send them.
+        // `is_awaited` is true for their names, except for the notes that hold a service's snapshot.
+        let must_be_resent = is_awaited(&part.consumer);
+        if part.total >= LARGE_STATE_BYTES && !must_be_resent {
             self.large_states.insert(part.consumer.clone(), part.next);
         }
     }
@@ -263,14 +263,13 @@ impl Shared {
         Ok(())
     }
 
-    /// Stores a dead letter that the leader has sent. `applied.dead_letters` counts how many of this
-    /// replica's dead letters, from the oldest on, the group is known to have. This adds the letter to that
-    /// count if it is the next one.
+    /// Stores a dead letter that the leader has sent, and counts it as replicated if all of this replica's
+    /// earlier dead letters are counted.
     pub(crate) fn add_dead_letter(&self, stored: &[u8]) -> io::Result<()> {
         let number = self.consumers.add_dead_letter(stored).map_err(io::Error::other)?;
         let mut state = self.state();
-        // The count must not skip a number. If this replica becomes the leader, it sends only the dead
-        // letters beyond the count.
+        // `applied.dead_letters` counts the letters that the group is known to have, from the oldest on. It
+        // must not skip a letter, because as the leader this replica would send only those beyond the count.
         let are_earlier_ones_replicated = number == state.applied.dead_letters;
         if are_earlier_ones_replicated {
             state.applied.dead_letters += 1;
@@ -316,8 +315,9 @@ impl Shared {
     /// Makes the applied entries durable in the stream's files, and stores a checkpoint that says so. The log
     /// can then drop these entries.
     pub(crate) fn checkpoint(&self) -> io::Result<()> {
-        let mut file = lock(&self.stored);
-        let stored = file.as_mut().ok_or_else(closed)?;
+        let mut stored_guard = lock(&self.stored);
+        let stored = stored_guard.as_mut().ok_or_else(closed)?;
+        // `settled` stops before a value that has arrived only in part.
         let applied = self.state().settled().clone();
         self.sync_stream(applied.next)?;
         let new = self.next_checkpoint(stored, applied);
@@ -325,7 +325,7 @@ impl Shared {
         write_file(&self.checkpoint_path, &new)?;
         self.state().checkpointed = new.applied.last;
         *stored = new;
-        // Only the stored checkpoint lets a restart do without the earlier records.
+        // Release the log's records last. A restart needs them until the new checkpoint is on the disk.
         self.release_records_before(first_needed_record)
     }
 
@@ -351,17 +351,17 @@ impl Shared {
     /// the log as it is now.
     fn next_checkpoint(&self, stored: &Checkpoint, applied: Applied) -> Checkpoint {
         let mut log = self.log.state();
-        // The history is the id of the Raft log. The replica that founds a group must not store it, or its
-        // vote, before the first entry, which names the members. A crash could otherwise leave a history
-        // without members, and no replica could found the group any more. Until then, keep the stored values.
+        // Keep the stored history (the id of the Raft log) and vote until the log has its first entry, which
+        // names the members. Otherwise a crash of the replica that founds a group could leave a history
+        // without members, and no replica could found the group any more.
         let has_first_entry = log.end > 0 || applied.last.is_some();
         let history = if has_first_entry { log.history } else { stored.history };
         let vote = if has_first_entry { log.vote } else { stored.vote };
         let first_needed_record = log.first_needed_record(applied.last);
         let needed_records = (first_needed_record, log.end);
         drop(log);
-        // `past` says where the stream's events come from. It is stored separately, because a replica that
-        // starts over with an empty log loses its history, but keeps its events.
+        // `past` says where the stream's events come from. It outlasts `history`: a replica that starts over
+        // with an empty log has no history, but keeps its events.
         let past = history.map_or(stored.past, Past::Raft);
         Checkpoint { history, past, vote, applied, log: needed_records, ..*stored }
     }
@@ -469,7 +469,7 @@ impl Machine {
         if let Change::Events(events) = change {
             return self.apply_events(events, next, is_own).await;
         }
-        // The leader's consumers have written their files before the commit.
+        // The leader has nothing to write, because its consumers wrote their files before the commit.
         if !is_own {
             self.apply_to_consumers(change).await?;
         }

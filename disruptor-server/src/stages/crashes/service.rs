@@ -35,7 +35,7 @@ struct ServiceCrashes {
     pipeline: u64,
     /// No record forbids a handler to run at a higher sequence. Relaxed: the number only saves taking the
     /// records' lock, and it is stored before the service's threads start.
-    last_culprit: AtomicI64,
+    highest_forbidden: AtomicI64,
     /// Where the recovery's marker is in the file of markers, while a recovery runs.
     recovery_slot: Mutex<Option<usize>>,
 }
@@ -48,7 +48,7 @@ impl PipelineCrashes {
             open: self.open.clone()?,
             name: self.pipeline.clone(),
             pipeline: hash(&self.pipeline),
-            last_culprit: AtomicI64::new(Sequence::MIN),
+            highest_forbidden: AtomicI64::new(Sequence::MIN),
             recovery_slot: Mutex::default(),
         }))
     }
@@ -114,10 +114,10 @@ impl ServiceCrashes {
 impl Isolation for ServiceCrashes {
     /// Notes where the handler runs, in case it crashes. Fails if it has crashed there too often already.
     fn enter(&self, handler: u64, sequence: Option<Sequence>) -> Result<(), String> {
-        // Saving a state has no sequence, so a special number stands in for one.
+        // `sequence` is `None` while a state is saved. The negative number `Activity::Save` stands in for it.
         let place = self.place(handler, sequence.unwrap_or(Activity::Save as Sequence));
-        // No record forbids a sequence above `last_culprit`, so most calls skip `check` and its lock.
-        if place.sequence <= self.last_culprit.load(Ordering::Relaxed) {
+        // `check` takes a lock, so skip it above the highest sequence at which a handler must not run.
+        if place.sequence <= self.highest_forbidden.load(Ordering::Relaxed) {
             self.check(place)?;
         }
         // Until `leave`, a fatal signal on this thread writes `place` to the file. Nothing is written now.
@@ -135,7 +135,7 @@ impl Isolation for ServiceCrashes {
         let mut state = lock(&self.open.state);
         self.check_recovery(&state.records)?;
         // `enter` checks the records only for sequences up to this one.
-        self.last_culprit.store(self.highest_forbidden_sequence(&state.records), Ordering::Relaxed);
+        self.highest_forbidden.store(self.highest_forbidden_sequence(&state.records), Ordering::Relaxed);
         // If the process ends during the recovery, the next start learns that from this marker in the file.
         if slot.is_none() {
             *slot = Some(self.open.set_marker(&mut state, self.recovery()));
