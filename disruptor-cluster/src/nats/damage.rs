@@ -51,11 +51,10 @@ impl Healing {
     /// found.
     pub(super) fn watch(&mut self, stream: &Stream) {
         let earlier_damage = self.damage.take();
-        // If the previous opening failed, the earlier damage was the cause, and it is gone, because the
-        // stream has opened now. If that opening succeeded, the damage was found later, while the stream was
-        // open. Opening doesn't find such damage again, so tell the stream.
-        let has_opened_last_time = self.opens;
-        if has_opened_last_time && let Some(damage) = earlier_damage {
+        // Opening doesn't detect the damage that was found while the stream was last open, so report that
+        // damage again. Damage that kept the stream from opening is gone, because the stream has opened now.
+        let was_found_while_open = self.opens;
+        if was_found_while_open && let Some(damage) = earlier_damage {
             stream.report_damage(damage);
         }
         self.stream = Some(stream.clone());

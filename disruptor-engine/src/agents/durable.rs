@@ -41,8 +41,8 @@ pub(super) struct Setup<M: MessageType> {
 pub(super) fn run<M: MessageType>(setup: Setup<M>, consumer: Consumer) {
     let settings = Arc::clone(&setup.settings);
     let progress = Arc::clone(&setup.shared.progress);
-    // Keep the user's factory alive to the end of this function. Dropping it may block, and that must not
-    // delay reporting the agent as stopped.
+    // Dropping the user's factory can block. This extra reference delays the drop until after the last line,
+    // which reports the agent as stopped.
     let _factory = Arc::clone(&setup.factory);
     let stream = Arc::clone(&consumer.core);
     let task = Durable {

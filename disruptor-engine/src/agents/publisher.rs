@@ -205,7 +205,8 @@ impl<M: MessageType> TypedPublisher<M> {
     /// slots in two lanes, urgent and normal, which take turns.
     fn publish_in_lane(&mut self, message: M, envelope: Message<'_>) -> Result<Receipt, PublishError> {
         let Self { target, lanes, lane, .. } = self;
-        // While the lanes aren't used, a durable engine's stream does the waiting for room itself.
+        // While the lanes aren't used, a durable engine's stream does the waiting for room itself. Closing
+        // the lanes marks them as used, so `attempt` below rejects the message if the engine is stopping.
         let may_skip_lanes = !lanes.are_used();
         if may_skip_lanes && let Target::Durable(stream) = target {
             return stream.publish(&message, envelope);
@@ -251,7 +252,8 @@ impl<M: MessageType> Target<M> {
         })
     }
 
-    /// Publishes without waiting. Consumes the message only if it is published.
+    /// Publishes without waiting. After an error, the message is still in its `Option`. Only an engine in
+    /// memory uses `lane`, and only a durable engine uses `envelope`.
     fn try_publish(
         &mut self,
         lane: Lane,

@@ -190,7 +190,8 @@ impl StreamCore {
         let is_complete = |journal: &Suspended| journal.next_sequence() >= self.written();
         let Some(journal) = journal.filter(is_complete) else {
             // The journal was removed, or replaced with an older backup. Refuse to continue, because new
-            // events would reuse the sequences of acknowledged events.
+            // events would reuse the sequences of acknowledged events. Record the loss anyway, so that the
+            // waiting publishers get their answers.
             self.signal.record_loss(failed_epoch, write_ahead_end.unwrap_or(self.synced()));
             return Err(removed_or_replaced(&path));
         };
@@ -220,7 +221,8 @@ impl StreamCore {
     fn forget_lost_events(&self, first_lost: Sequence) {
         let has_write_ahead_log = self.unwritten.is_some();
         if has_write_ahead_log && self.is_standby() {
-            // Forget nothing: a standby's write-ahead log goes on adding events while the journal is down.
+            // A standby's write-ahead log goes on adding events while the journal is down. Any events from
+            // `first_lost` on are such new events, and aren't lost.
             return;
         }
         lock(&self.ids).forget_from(first_lost);
@@ -241,8 +243,8 @@ impl StreamCore {
 
     /// Applies retention to a journal that has no writer.
     fn make_room(&self, mut journal: Suspended) -> Result<Suspended, Error> {
-        // While there are timers, retention keeps the events that their file doesn't cover yet. Rewriting
-        // that file lets it remove more.
+        // While there are timers, retention keeps the events that the timer file doesn't cover yet. Rewrite
+        // the file first, so that retention can remove those events too.
         self.timers.save_if_useful();
         // The round is a counter that rises when a pause of retention ends or this replica's role changes.
         // Read it before `update_retention` works out which events are still needed, so that

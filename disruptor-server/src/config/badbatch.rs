@@ -89,8 +89,8 @@ pub fn translate_badbatch(document: &mut Document) -> Result<Vec<Problem>, Confi
     let mut translation =
         Translation { document, written: &written, warnings: Vec::new(), errors: Vec::new() };
     translation.remove_keys_without_equivalent();
-    // The next two steps must precede `rename_aliases`, which renames the joined `server.host`, and needs to
-    // know whether clustering is on.
+    // The next two steps must precede `rename_aliases`. It expects the whole address in `server.host`, and
+    // keeps the cluster's keys only if the table `server.cluster` exists by then.
     join_host_and_port(translation.document, &written)?;
     translation.apply_switches()?;
     translation.rename_aliases()?;
@@ -126,7 +126,9 @@ impl Translation<'_> {
         }
     }
 
-    /// Removes BadBatch's keys that turn clustering on or off, and turns it on here if one of them is true.
+    /// Removes the *switches*, BadBatch's keys that turn clustering on or off. A true switch creates the
+    /// table `server.cluster`, which turns clustering on in this server. If the user has written that table,
+    /// a false switch only causes a warning.
     fn apply_switches(&mut self) -> Result<(), ConfigError> {
         let has_cluster_table = self.written.pointer(CLUSTER).is_some();
         for key in SWITCHES {
@@ -207,8 +209,8 @@ impl Translation<'_> {
         }
         // Remove `cluster` only if it is a table or null. Any other value stays, so that reading the
         // configuration reports it as an error.
-        let is_table_or_empty = self.written.get("cluster").is_some_and(|it| it.is_object() || it.is_null());
-        if is_table_or_empty {
+        let is_table_or_null = self.written.get("cluster").is_some_and(|it| it.is_object() || it.is_null());
+        if is_table_or_null {
             self.document.remove("/cluster");
         }
         Ok(())

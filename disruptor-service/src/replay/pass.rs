@@ -121,7 +121,8 @@ impl<'a> Verifier<'a> {
         self.calls += u64::from(is_call);
     }
 
-    /// Compares this replay's hashes with the leader's, if the entry is a snapshot or holds hashes.
+    /// If the entry has hashes from the leader, compares them with this replay's. If the entry asks for a
+    /// snapshot, hashes this replay's states for a later comparison.
     fn compare<D: Declaration>(
         &mut self,
         sequence: Sequence,
@@ -136,7 +137,7 @@ impl<'a> Verifier<'a> {
                 self.unverified = self.unverified.split_off(&self.hashes.first());
                 Finding::of(verified)
             }
-            Entry::Snapshot => self.compare_own_snapshot(sequence + 1, machine),
+            Entry::Snapshot => self.hash_own_snapshot(sequence + 1, machine),
             Entry::SnapshotHash(hash) => self.compare_leaders_snapshot(hash),
             Entry::Call { .. }
             | Entry::Tick
@@ -152,10 +153,11 @@ impl<'a> Verifier<'a> {
     ///
     /// If the states can't be saved, the failure is only remembered, because the leader may not have saved
     /// them either.
-    fn compare_own_snapshot<D: Declaration>(&mut self, next: Sequence, machine: &mut Machine<D>) -> Finding {
+    fn hash_own_snapshot<D: Declaration>(&mut self, next: Sequence, machine: &mut Machine<D>) -> Finding {
         match machine.snapshot() {
             Ok(snapshot) => {
                 let hash = SnapshotHash { next, build: self.compared.build, hash: snapshot.hash() };
+                // `verify` stores the hash, and fails only if it has a different one for this snapshot.
                 Finding::of(self.snapshot_hashes.verify(hash))
             }
             Err(failure) => {
@@ -167,7 +169,7 @@ impl<'a> Verifier<'a> {
 
     /// Compares the leader's hash of a snapshot with this replay's.
     fn compare_leaders_snapshot(&mut self, hash: SnapshotHash) -> Finding {
-        // Older hashes can't be compared, for example because they cover other stages.
+        // A snapshot up to `hashes_from` can't be compared, for example because the leader had other stages.
         if hash.next <= self.compared.hashes_from {
             return Finding::Nothing;
         }
@@ -221,6 +223,7 @@ impl<D: Declaration> Pass<D> {
                 Finding::UnsavedSnapshot(failure) => return Err(failure),
             }
         }
+        // The report counts the calls in `unverified`, so make it before that map is split.
         let report = verifier.report();
         // The log has no hashes of its last entries yet, so compare those entries' outputs with the output
         // stream. Leave out the entries below `accepted_below`, whose divergences are accepted.

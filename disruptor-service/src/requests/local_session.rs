@@ -52,10 +52,10 @@ struct Inner<D: Declaration> {
     connection: Option<Connection<D>>,
     /// The encoded inputs of the calls whose replies haven't been received, the oldest first.
     unanswered: VecDeque<Vec<u8>>,
-    /// The number of the oldest call in `unanswered`.
-    first: u64,
-    /// How many of those calls were sent on the current connection.
-    sent: usize,
+    /// The number of the oldest call in `unanswered`. The gateway has the replies of all earlier calls.
+    first_unanswered: u64,
+    /// How many calls in `unanswered` were sent on the current connection.
+    sent_on_connection: usize,
     replies: VecDeque<Result<Answer<D::Reply>, CallError>>,
     /// True once the gateway has closed the session. Every new connection then leaves too.
     is_closing: bool,
@@ -74,7 +74,7 @@ impl<D: Declaration> Inner<D> {
         let opened = block_on(deadline, |context| opening.as_mut().poll(context));
         let Some(opened) = opened else { return Err(CallError::Recovering) };
         self.connection = Some(opened?);
-        self.sent = 0;
+        self.sent_on_connection = 0;
         // The calls of these replies are still in `unanswered`. They are sent again, and so get their replies
         // again.
         self.replies.clear();
@@ -98,12 +98,11 @@ impl<D: Declaration> Inner<D> {
     /// Sends the unanswered calls that the current connection doesn't have yet.
     fn resend_unanswered(&mut self) -> Result<(), CallError> {
         let connection = self.connection.as_mut().expect("it is connected");
-        // `first` is the number of the oldest unanswered call, so all calls below it have their replies.
-        let acknowledged = self.first;
-        for input in self.unanswered.range(self.sent..) {
-            let number = self.first + self.sent as u64;
+        let acknowledged = self.first_unanswered;
+        for input in self.unanswered.range(self.sent_on_connection..) {
+            let number = self.first_unanswered + self.sent_on_connection as u64;
             match connection.try_send(number, acknowledged, Instant::now(), std::iter::once(&input[..])) {
-                Ok(()) => self.sent += 1,
+                Ok(()) => self.sent_on_connection += 1,
                 // The session takes no new calls, but the earlier calls still get their replies.
                 Err(CallError::SessionClosed) => break,
                 // Nothing has happened, so the connection stays usable.
@@ -122,8 +121,7 @@ impl<D: Declaration> Inner<D> {
         if self.is_closing {
             return Err(CallError::SessionClosed);
         }
-        // `first` is the number of the oldest unanswered call, so all calls below it have their replies.
-        let acknowledged = self.first;
+        let acknowledged = self.first_unanswered;
         let unanswered_calls = self.unanswered.len();
         let connection = self.flush(shared)?;
         let sequence_before_call = connection.processed();
@@ -150,7 +148,7 @@ impl<D: Declaration> Inner<D> {
             self.hello.since = Some(sequence_before_call);
         }
         self.unanswered.push_back(input);
-        self.sent += 1;
+        self.sent_on_connection += 1;
     }
 
     /// Returns the next message or reply, in the order of the log. It connects again if necessary.
@@ -161,7 +159,7 @@ impl<D: Declaration> Inner<D> {
     ) -> Poll<Result<Delivery<D::Reply>, CallError>> {
         let flush_error = self.flush(shared).err();
         let polled = self.poll_connection(shared, context);
-        // What the connection has to report comes before a failure to connect or send.
+        // Report a failure to connect or send only if the connection has no delivery or error of its own.
         match flush_error {
             Some(error) if polled.is_pending() => Poll::Ready(Err(error)),
             _ => polled,
@@ -178,7 +176,7 @@ impl<D: Declaration> Inner<D> {
         let Some(connection) = &mut self.connection else { return Poll::Pending };
         let resume = self.hello.session.as_mut().expect("it has asked for a session");
         // Tell the connection which replies and messages the gateway has received.
-        connection.acknowledge(self.first);
+        connection.acknowledge(self.first_unanswered);
         connection.acknowledge_messages(resume.received);
         let polled = connection.poll_replies(context, |_, outcome| self.replies.push_back(outcome));
 
@@ -204,17 +202,16 @@ impl<D: Declaration> Inner<D> {
 
     /// Forgets the oldest unanswered call, which has got this outcome.
     fn finish_oldest_call(&mut self, shared: &Shared<D>, outcome: &Outcome<D::Reply>, max_calls: usize) {
-        // A new connection needs `since`: a sequence of the log from before the remaining calls. This call's
-        // sequence will do, because the remaining calls follow this one in the log, however early they were
-        // sent.
+        // A new connection needs `since`: a sequence of the log from before the remaining calls. Calls are
+        // logged in order, so the finished call's sequence qualifies, however early the others were sent.
         if let Ok(answer) = outcome {
             self.hello.since = Some(answer.sequence);
         }
-        self.first += 1;
-        self.sent -= 1;
+        self.first_unanswered += 1;
+        self.sent_on_connection -= 1;
         let was_full = self.unanswered.len() >= max_calls;
         if was_full {
-            // Wake a sender that waits for room.
+            // Wake a sender that waits for room. Its retry needs the session's lock, so it follows the pop.
             shared.gate.changed.notify(usize::MAX);
         }
         self.unanswered.pop_front();
@@ -234,7 +231,7 @@ fn encode_within_limit<D: Declaration>(
     Ok(encoded)
 }
 
-/// Takes the session's next message if it is due before `next_reply`, and counts it as received in `resume`.
+/// Takes the session's next message if it precedes `next_reply`, and counts it as received in `resume`.
 fn take_message_before<D: Declaration>(
     next_reply: Option<&Outcome<D::Reply>>,
     connection: &mut Connection<D>,
@@ -245,7 +242,7 @@ fn take_message_before<D: Declaration>(
         Some(Ok(answer)) => Some(answer.sequence),
         // An error has no sequence, and is delivered before any message. The limit -1 lets no message pass.
         Some(Err(_)) => Some(-1),
-        // No reply is waiting, so any message that is due will do.
+        // No reply is waiting, so take any message that the connection has ready.
         None => None,
     };
     let mut taken = None;
@@ -262,7 +259,7 @@ fn take_message_before<D: Declaration>(
 
 impl<D: Declaration> LocalSession<D> {
     pub(crate) fn open(shared: &Arc<Shared<D>>, caller: Option<Caller>) -> Result<Self, CallError> {
-        // The id gives access to the session, so it can't come from a generator that the program may seed.
+        // The client's id gives access to the session, so don't use a generator that the program can seed.
         let random = RandomState::new();
         let client = u128::from(random.hash_one(0)) << 64 | u128::from(random.hash_one(1));
         let hello = Hello { client, caller, session: Some(Resume::default()), ..Hello::default() };
@@ -270,8 +267,8 @@ impl<D: Declaration> LocalSession<D> {
             hello,
             connection: None,
             unanswered: VecDeque::new(),
-            first: 0,
-            sent: 0,
+            first_unanswered: 0,
+            sent_on_connection: 0,
             replies: VecDeque::new(),
             is_closing: false,
         };

@@ -100,8 +100,8 @@ impl Nats {
             .enable_all()
             .build()
             .map_err(Error::Thread)?;
-        let (disconnects, watched) = watch::channel(0);
-        let options = lasting_options(login.clone(), disconnects, Arc::clone(&link));
+        let (disconnects_sender, disconnects_receiver) = watch::channel(0);
+        let options = lasting_options(login.clone(), disconnects_sender, Arc::clone(&link));
         let client = runtime
             .block_on(options.connect(servers.clone()))
             .map_err(|error| Error::nats("connect to the NATS servers", error))?;
@@ -113,7 +113,7 @@ impl Nats {
             runtime.spawn(stay_near(client.clone(), login.clone(), first.clone(), Arc::clone(&link)));
         }
         runtime.spawn(diagnose(client.clone(), login, servers, Arc::clone(&link)));
-        let disconnects = Disconnects(watched);
+        let disconnects = Disconnects(disconnects_receiver);
         let last_list = Mutex::default();
         let echo = Echo::start(&client, runtime.handle());
         let presence = Presence::start(&client, runtime.handle(), &settings);
@@ -231,7 +231,8 @@ impl Nats {
     }
 }
 
-/// Returns the options of a connection that keeps reconnecting, and reports what happens to it.
+/// Returns the options of a connection that keeps reconnecting. The connection counts its disconnects in
+/// `disconnects`, and stores the last permission violation in `link`.
 fn lasting_options(
     login: ConnectOptions,
     disconnects: watch::Sender<u64>,
@@ -288,6 +289,7 @@ async fn stay_near(client: Client, login: ConnectOptions, address: ServerAddr, l
     let mut backoff = Backoff::new(2 * MIN_NEAREST_DELAY, MAX_NEAREST_DELAY);
     let mut pause = MIN_NEAREST_DELAY;
     loop {
+        // The nearest server's name is unknown until `probe_nearest` has stored it in `link`.
         let known_nearest = lock(&link).nearest.clone();
         let current_server = client.server_info().server_name;
         if known_nearest.as_ref() == Some(&current_server) {

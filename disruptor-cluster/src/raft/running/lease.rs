@@ -38,23 +38,23 @@ impl Replica {
     /// asks a majority to confirm its leadership, and fails if none does. Each commit of events extends the
     /// time, so only an idle or a former leader has to ask.
     pub(crate) async fn confirm_lead(&self) -> io::Result<Instant> {
-        let mut end = *lock(&self.lease_end);
-        // The first iteration renews the time if it has passed. The process may be paused right after the
-        // majority has replied, until the renewed time has passed too. So a second iteration checks the
-        // renewed time, and asks once more if necessary.
+        let mut lease_end = *lock(&self.lease_end);
+        // Ask at most twice. If the process is paused right after the majority's reply, the renewed lease
+        // can be over already, and the second iteration then asks again. The second renewal is returned
+        // without that check.
         for _ in 0..2 {
             if self.leading().is_none() {
                 return Err(io::Error::other("this server no longer leads the pipeline"));
             }
             let now = Instant::now();
-            if now < end {
+            if now < lease_end {
                 break;
             }
             self.ask_majority().await?;
             // Count from before the request. The followers heard from this leader no earlier than that.
-            end = self.renew_lease(now);
+            lease_end = self.renew_lease(now);
         }
-        Ok(end)
+        Ok(lease_end)
     }
 
     /// Fails unless a majority confirms within `LEADER_TIMEOUT` that this replica leads.

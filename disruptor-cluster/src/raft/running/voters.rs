@@ -47,7 +47,7 @@ impl Replica {
     /// Runs for as long as the replica leads.
     pub(crate) async fn keep_voters(self: Arc<Self>, node: Arc<Node>) {
         let mut watchers = self.watchers.subscribe();
-        let since = Instant::now();
+        let leading_since = Instant::now();
         // The number of committed entries at the last look, if that look has ended in a wait for a learner.
         // It is the goal that the learner must reach.
         let mut committed_at_last_look: Option<u64> = None;
@@ -60,8 +60,8 @@ impl Replica {
                 return;
             }
             // In a pipeline's group, a replica gets a vote only if its server is a voter of the list.
-            // `list_members` is `None` while the list's voters change, so the list completes a change before
-            // a pipeline follows it.
+            // While the list's voters are changing, `list_members` is `None`, and no learner of a pipeline
+            // gets a vote.
             let list_members = settled_list_members(&node);
             let role = self.group_role(list_members.as_ref());
 
@@ -70,7 +70,7 @@ impl Replica {
             let has_caught_up = |id| log_ends.get(&id).is_some_and(|end| *end >= needed_end);
             let present = self.present(&watchers.borrow_and_update(), role, has_caught_up);
 
-            let gone = self.gone_members(&members, since);
+            let gone = self.gone_members(&members, leading_since);
             let facts = Facts { members: &members, present: &present, gone, role };
             if let Some(change) = facts.plan() {
                 self.make_planned_change(change).await;
@@ -81,7 +81,7 @@ impl Replica {
             } else {
                 // There is nothing to do until a follower's record changes, or an absent member counts as
                 // gone.
-                let _ = timeout(self.time_to_next_look(&members, since), watchers.changed()).await;
+                let _ = timeout(self.time_to_next_look(&members, leading_since), watchers.changed()).await;
             }
         }
     }
@@ -163,6 +163,7 @@ impl Replica {
             leader_end = following.borrow_and_update().end().unwrap_or(leader_end);
             let is_behind = self.machine.stream.committed() < leader_end;
             if is_behind {
+                // Wait first, so that a short lag causes no survey: `renew_surveyed_ids` checks again.
                 sleep(SURVEY_INTERVAL.max(self.turns.idle_interval())).await;
                 self.renew_surveyed_ids(leader_end).await;
             } else {

@@ -58,13 +58,13 @@ impl NatsRank {
     /// Whether this replica may have acknowledged events that the replica with the `highest` rank lacks.
     pub(crate) fn may_exceed(self, highest: Self) -> bool {
         if self.is_from_term() {
-            // Such ranks are comparable, so the highest replica has all that this one has acknowledged.
+            // Ranks from terms are comparable, so `highest` has every event that this replica acknowledged.
             return false;
         }
         let is_lost = self.record == Self::LOST.record;
         if is_lost {
-            // The replica's term is unknown, and may be later than that of `highest`. So any of its events
-            // may be missing there, even if it has fewer events.
+            // This replica's term is unknown, and might be later than that of `highest`. So `highest` might
+            // lack any of this replica's events, even if `highest` has more events.
             return self.end > 0;
         }
         // The replica is still catching up, or has given up its rank after losing events. Only the numbers of

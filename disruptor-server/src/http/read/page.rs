@@ -23,7 +23,7 @@ struct Page {
     /// From the first sequence that was requested to the pipeline's end at the time of the request.
     range: Range<Sequence>,
     /// The size of the events that the page has so far.
-    bytes: usize,
+    event_bytes: usize,
     is_complete: bool,
 }
 
@@ -33,13 +33,14 @@ impl Page {
     async fn next(&mut self) -> Result<Bytes, ApiError> {
         loop {
             // A large event comes in several chunks, and the page can't end between them.
-            let is_full = self.bytes >= MAX_PAGE_BYTES && !self.reading.is_within_event();
+            let is_full = self.event_bytes >= MAX_PAGE_BYTES && !self.reading.is_within_event();
             if is_full {
-                return Ok(self.close(true));
+                let is_cut_short = true;
+                return Ok(self.close(is_cut_short));
             }
             match self.reading.next(WRITE_BYTES).await {
                 Step::Events { bytes, .. } => {
-                    self.bytes += bytes.len();
+                    self.event_bytes += bytes.len();
                     return Ok(bytes);
                 }
                 Step::Heartbeat => {}
@@ -48,12 +49,12 @@ impl Page {
         }
     }
 
-    /// Returns the last part of the page after reading has ended. If reading has ended early, the page just
-    /// ends after its last event. That is impossible before the first event or in the middle of one, and the
-    /// result is then an error.
+    /// Returns the last part of the page after reading has ended. If reading has ended early, the page is cut
+    /// short after its last event, and the cause isn't reported. The cause is returned as an error only if
+    /// the page has no event yet, or is in the middle of one.
     fn close_after(&mut self, end: End) -> Result<Bytes, ApiError> {
         let has_reached_limit = self.reading.has_reached_limit();
-        let ends_with_whole_event = self.bytes > 0 && !self.reading.is_within_event();
+        let ends_with_whole_event = self.event_bytes > 0 && !self.reading.is_within_event();
         match end {
             End::Complete => Ok(self.close(has_reached_limit)),
             _ if ends_with_whole_event => Ok(self.close(true)),
@@ -76,7 +77,7 @@ impl Page {
 
 /// Returns the body of a page, or the error that occurs before its first event.
 pub(super) async fn body(reading: Reading, range: Range<Sequence>) -> Result<Body, ApiError> {
-    let mut page = Box::new(Page { reading, range, bytes: 0, is_complete: false });
+    let mut page = Box::new(Page { reading, range, event_bytes: 0, is_complete: false });
     // Read the first part before the response begins, so that an error can still set the HTTP status.
     let head = [Bytes::from_static(b"{\"events\":["), page.next().await?];
     let rest = stream::try_unfold(page, async |mut page| {

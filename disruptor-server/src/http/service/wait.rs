@@ -76,11 +76,10 @@ async fn wait_for_reply_after(
         replied = &mut responding => return replied,
         _ = stops.wait_for(|stops| *stops) => {}
     }
-    // The server is stopping, and a query that still waits for its sequence must not delay the stop.
-    // `processed` is the first sequence that the service hasn't processed. If it is past `sequence`, the
-    // query no longer waits for that, so its reply is awaited.
-    let still_waits = service.status().processed <= sequence;
-    if still_waits {
+    // The server is stopping. A query that still waits for its sequence must not delay the stop, but any
+    // other query gets its reply.
+    let first_unprocessed = service.status().processed;
+    if first_unprocessed <= sequence {
         return Err(RequestError::Stopping);
     }
     drop(stops);

@@ -62,6 +62,8 @@ impl History {
     /// Adds a build's types to the history. Fails if they can't read the data of an earlier type, unless the
     /// build has confirmed that change. `key_of` maps the name of a part of the contract, such as `input`, to
     /// its key in the history.
+    ///
+    /// The types are added even on failure, so a refused build's history must not be stored.
     pub(crate) fn admit(
         &mut self,
         contract: &Contract,
@@ -123,8 +125,8 @@ impl Admission<'_> {
     /// Compares a part's new type with its old `types`, and judges each change that breaks their data.
     fn check(&mut self, new: &NewType<'_>, types: &mut [Written]) {
         let confirmed: BTreeSet<_> = types.iter().flat_map(|old| old.accepted.clone()).collect();
-        // A type that isn't in the history yet directly follows the last type there, so only that pair is
-        // checked for renamed fields.
+        // Renamed fields are detected only against the type that directly precedes the new one. That is the
+        // last type in the history. A type that the history has already isn't checked for renames.
         let predecessor_index = if new.is_among(types) { None } else { types.len().checked_sub(1) };
         for (index, old) in self.types_to_compare(new, types).iter_mut().enumerate() {
             let is_previous = predecessor_index == Some(index);
@@ -133,17 +135,18 @@ impl Admission<'_> {
         }
     }
 
-    /// Returns the old `types` that the new type must be able to read. Usually these are all of them. If the
-    /// build rolls back to a type in the history, it may be enough to check the types before that one.
+    /// Returns the old `types` that the new type must be able to read. Usually these are all of them. In a
+    /// rollback, the new type equals one in the history, the *target*. Under the two conditions below, only
+    /// the types before the target are returned.
     fn types_to_compare<'t>(&self, new: &NewType<'_>, types: &'t mut [Written]) -> &'t mut [Written] {
-        // With `JudgedByData`, the types after the rollback's target needn't be compared: during recovery,
-        // the sequencer decodes the log, and stops at a value that the build can't read. That doesn't work
-        // for a raw input, because a stage parses it, and not the sequencer.
+        // First, the data of the later types must be checked elsewhere. With `JudgedByData`, the sequencer
+        // decodes the log during recovery, and stops at a value that the build can't read. It can't check a
+        // raw input, which only a stage parses.
         let relies_on_sequencer = self.rollback == Rollback::JudgedByData && !new.is_raw();
         if !relies_on_sequencer {
             return types;
         }
-        // The rollback is safe only if no break of its target was confirmed. The later types then just allow
+        // Second, the target must have no confirmed break. The later types then differ only by allowing
         // more values. After a confirmed break, this build could misread a later value without an error.
         let is_safe_rollback = |old: &Written| old.stored == new.written && old.accepted.is_empty();
         let end = types.iter().position(is_safe_rollback).unwrap_or(types.len());
@@ -152,8 +155,9 @@ impl Admission<'_> {
 
     /// Accepts or refuses each of the `breaks` of the type `old`. A break that this build confirms, or that
     /// was accepted for `old` before, is recorded in `old.accepted`. Any other goes into `self.refused`.
-    /// `confirmed` has the path and the reason of each break that earlier builds have confirmed, for any type
-    /// of this part.
+    ///
+    /// `confirmed` accepts nothing, and serves only to number the confirmations (see `confirmation`). It has
+    /// the path and the reason of each break that earlier builds have confirmed, for any type of this part.
     fn judge(&mut self, breaks: Breaks, old: &mut Written, confirmed: &BTreeSet<(String, String)>) {
         for (path, reason) in breaks {
             let confirmation = confirmation(&path, &reason, confirmed);
@@ -174,7 +178,8 @@ fn record(new: NewType<'_>, types: &mut Vec<Written>) {
         return;
     }
     for old in types.iter_mut().filter(|old| old.stored == new.written) {
-        // This build writes such data again, so the changes that broke it need a new confirmation.
+        // After a rollback, data of this old type is written again. The earlier confirmations didn't cover
+        // that data, so a later build must confirm its breaks again.
         old.accepted.clear();
     }
 }
