@@ -127,7 +127,7 @@ pub(super) struct Accounting {
     held: HashMap<(u64, Use), usize>,
     /// The waiters for each purpose, keyed by ticket, so that the oldest waiter comes first.
     waiters: [BTreeMap<u64, (Resize, Waker)>; USES.len()],
-    next_ticket: u64,
+    last_ticket: u64,
     /// The waiters that must be woken once the lock is released.
     granted: Vec<Waker>,
 }
@@ -187,9 +187,9 @@ impl Accounting {
         if is_always_granted {
             return true;
         }
-        // For fairness, owners that already hold memory must leave some free for others: the average of what
-        // the pipeline holds and what the client holds. So one client on one pipeline must leave as much as
-        // it holds, and gets at most about half of a share.
+        // For fairness, owners that already hold memory must leave some free for others. `held_by_owners` is
+        // the sum for the pipeline and the client, so half of it is their average. One client on one pipeline
+        // must thus leave as much as it holds, and gets at most about half of a share.
         let left_free = held_by_owners / 2;
         self.needed_room(purpose, to).saturating_add(used_by_others + left_free) <= self.allowance(purpose)
     }
@@ -261,11 +261,11 @@ impl Accounting {
 
     /// Grants the waiting reservations of a purpose that fit, the oldest first.
     fn grant_waiters_for(&mut self, purpose: Use) {
-        let mut next_ticket = 0;
+        let mut min_ticket = 0;
         let mut skipped = 0;
         while skipped < MAX_SKIPPED_WAITERS {
-            let Some((ticket, resize)) = self.first_waiter_from(purpose, next_ticket) else { return };
-            next_ticket = ticket + 1;
+            let Some((ticket, resize)) = self.first_waiter_from(purpose, min_ticket) else { return };
+            min_ticket = ticket + 1;
             if self.has_room(resize) {
                 self.grant_ticket(ticket, resize);
             } else {
@@ -296,9 +296,9 @@ impl Accounting {
             self.count(resize);
             return None;
         }
-        self.next_ticket += 1;
-        self.waiters[resize.purpose as usize].insert(self.next_ticket, (resize, waker.clone()));
-        Some(self.next_ticket)
+        self.last_ticket += 1;
+        self.waiters[resize.purpose as usize].insert(self.last_ticket, (resize, waker.clone()));
+        Some(self.last_ticket)
     }
 
     /// Whether a ticket is still queued. If so, `waker` replaces the ticket's waker.

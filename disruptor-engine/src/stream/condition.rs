@@ -79,17 +79,18 @@ impl<'a> Check<'a> {
         condition: Condition<'a>,
     ) -> Result<Self, PublishError> {
         let queue = Arc::clone(inlet.open_queue(core)?);
-        // Make publishers record the keys of their uncommitted events, which `send` must see. Recording
-        // begins at the stream's first conditional append, so it covers only the events from `tracked_from`
-        // on.
+        // `send` must see the keys of uncommitted events, so make publishers record them. They begin to do so
+        // at the stream's first conditional append. `tracked_from` is the first sequence that they cover.
         let tracked_from = core.in_flight.track(|| queue.next_sequence());
         // Start any sync that a publisher has delayed, because the check may have to wait for that commit.
         core.hurry();
+        // Read the committed sequence, and keep the keys of all later events until the `Check` is dropped.
         let committed = register_check(core);
+        // If the key of an uncommitted event is unknown, a condition with a key must wait for that commit.
         let has_untracked = committed < end_of_untracked(&queue, tracked_from);
         // This is the last committed event. For a condition with a key, `look_up` replaces it below.
         let actual = if committed > 0 { Some(committed - 1) } else { None };
-        // Build the `Check` before the lookup. If the lookup fails, its `drop` then undoes `register_check`.
+        // Build the `Check` first, so that dropping it undoes `register_check` if the lookup fails.
         let mut check = Self { core, queue, condition, committed, actual, first_retained: 0, has_untracked };
         if let Some(key) = condition.key {
             check.look_up(key)?;

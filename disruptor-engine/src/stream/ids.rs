@@ -266,7 +266,7 @@ impl Ids {
         if prefix.events == digests.len() {
             // This retry may know what follows its last event, even if the earlier attempt didn't.
             let last_event = key.of_event(last_index, digests.len());
-            self.set_next(last_event);
+            self.record_what_follows(last_event);
         }
         Ok(prefix)
     }
@@ -313,7 +313,8 @@ impl Ids {
         EarlierAttempts { entry, plain_part }
     }
 
-    /// Checks that an event that isn't stored fits after those that are.
+    /// Checks that a request's first new event fits after the stored ones. `event` is the request's key,
+    /// narrowed to that event.
     #[inline]
     fn check_can_follow(
         &self,
@@ -352,7 +353,7 @@ impl Ids {
     }
 
     /// Records what follows `event`, if it is the last event of its key and was stored with `Next::Unknown`.
-    fn set_next(&mut self, event: IdempotencyKey<'_>) {
+    fn record_what_follows(&mut self, event: IdempotencyKey<'_>) {
         let entry = self.keys.get_mut(event.key).filter(|entry| entry.origin == Origin::Key);
         if let Some(last) = entry.and_then(|entry| entry.events.back_mut())
             && last.position == event.position()
@@ -408,8 +409,9 @@ impl Ids {
 
     /// Adds a stored event that has a plain id, and no idempotency key.
     ///
-    /// An earlier release gave the id `KEY/N` to event `N` of the request `KEY`, but a publisher can choose
-    /// such an id too. So if `KEY` ends with event `N - 1`, the event is added under both `KEY` and `KEY/N`.
+    /// The id `KEY/N` is ambiguous. An earlier release gave it to event `N` of the request `KEY`, but a
+    /// publisher can also choose it. So if the last event under `KEY` has the index `N - 1`, the new event is
+    /// added under both `KEY` and `KEY/N`.
     #[inline]
     fn add_stored_plain(&mut self, id: &str, sequence: Sequence, time: u64, digest: u64) {
         let known = Known { position: Position::FIRST, sequence, digest, next: Next::Unknown };
@@ -422,8 +424,8 @@ impl Ids {
             && let Some(previous) = self.last_of_plain_id(key)
             && previous.position == Position::in_first_part(index - 1)
         {
-            // If one call has published both events, this one belongs to the request `KEY`, and its id names
-            // no request. Otherwise, it may also be a request of its own.
+            // If one call has published `previous` and the new event, both belong to the request `KEY`, and
+            // `KEY/N` names no request. Otherwise, the new event might also be a request of its own.
             let is_in_same_batch = has_time_of_previous && previous.sequence == sequence - 1;
             if is_in_same_batch {
                 previous.next = Next::Event;
@@ -485,8 +487,8 @@ impl Ids {
         while self.order.front().is_some_and(|(oldest, _)| sequence - oldest >= self.window) {
             let (oldest, key) = self.order.pop_front().expect("there is one");
             self.key_bytes -= key.len();
-            // `order` has one entry for each time that a key got events. Only the last of them expires the
-            // key.
+            // A key appears in `order` once for each time that it got events. It expires only when its newest
+            // appearance leaves the window.
             let is_expired = self.keys.get(&key).is_some_and(|entry| entry.last().sequence == oldest);
             if is_expired {
                 self.events -= self.keys.remove(&key).map_or(0, |entry| entry.events.len());

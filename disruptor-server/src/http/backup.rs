@@ -63,7 +63,7 @@ pub(super) async fn list_backup_sources(State(app): State<Shared>) -> Result<Res
     app.pipelines.opened().await;
     let sources = blocking(move || {
         let (replicated, warnings) = app.cluster.as_ref().map(|it| it.all_pipelines()).unwrap_or_default();
-        // With this lock, a pipeline that is being changed is either among the open ones or among the failed.
+        // Wait for any change of a pipeline to end, so that each pipeline is listed as open or as failed.
         let _one_at_a_time = app.pipelines.lock_changes();
         let all = targets_by_pipeline(&app, replicated);
         let services = app.pipelines.kinds().services.clone();
@@ -232,24 +232,25 @@ async fn respond(app: Shared, name: &str, request: Request, export: Export) -> R
     let owner = service.as_deref().unwrap_or(name);
     let caller = caller(&request);
     let (head, _) = request.into_parts();
-    // A standby may lag, and doesn't know which of its events are committed.
+    // Only the leader exports, because a standby may lag, and doesn't know which events are committed.
     if let Some(leader) = Leader::find(&app, owner, &head.headers).await? {
         let forwarded = leader.forward(&app, caller, Request::from_parts(head, Body::empty())).await?;
         return Ok(([(CACHE_CONTROL, "no-store")], forwarded).into_response());
     }
-    // This server may have been replaced as the leader without knowing it. On Raft, this asks the cluster.
-    // The pipeline may be reopened meanwhile, so it is looked up only afterwards.
+    // This server may have been replaced as the leader without knowing it, so on Raft, ask the cluster. The
+    // pipeline may be reopened during that wait, so look it up only afterwards.
     confirm_lead(&app, owner).await?;
     let history = history(&app, owner)?;
     let hosted = find(&app, name)?;
-    // This happens only for a service's outputs, whose stages the new leader hasn't started yet.
+    // `runs_stages` is false only for a service's outputs, until a new leader has started their stages.
     if !hosted.pipeline.runs_stages() {
         return Err(ApiError::later(format!("the service `{owner}` is still taking over its outputs")));
     }
     // A service's outputs are synced with a delay. Sync them now, so that the export includes them.
     hosted.flush().await;
     if matches!(export, Export::State) {
-        // A new leader may not yet have committed all events that the previous leader acknowledged.
+        // A new leader may not yet have committed all events that the previous leader acknowledged. The
+        // client asks for the backup's end after the state, so that end then includes these events too.
         wait_for_published(&hosted).await?;
     }
     let memory = reserve_for_export(&app, name, caller).await?;
@@ -320,6 +321,8 @@ impl Sending {
             Some(bytes) => bytes,
             None => {
                 let records = self.records.take()?;
+                // `blocking` fails only if the read panics or is cancelled. The response then ends early, and
+                // the client notices that records are missing.
                 let piece = blocking(move || Piece::read(records)).await.ok()?;
                 self.records = piece.rest;
                 piece.bytes
@@ -434,8 +437,9 @@ pub(super) async fn restore_pipeline(
             return Err(failure);
         }
     };
+    // `unpack` has checked the definition, if the body has one. Without one, even a mere check goes on to
+    // `finish`, which then fails.
     if query.check && unpacker.definition().is_some() {
-        // `unpack` has checked the definition. If the body has none, `finish` reports that below.
         return Ok(StatusCode::NO_CONTENT.into_response());
     }
     let pipelines = Arc::clone(&app.pipelines);
@@ -461,9 +465,10 @@ async fn unpack(
     let mut unpacker = Unpacker::new(app.pipelines.directory(), name);
     // The bytes that have arrived, but aren't a complete record yet.
     let mut buffer = Vec::new();
-    while let Some(part) = memory.next_part(body, app.settings().limits.pause.0).await? {
-        reserve_for_buffer(memory, buffer.len() + part.len()).await?;
-        buffer.extend_from_slice(&part);
+    // `limits.pause` is how long the client may send nothing.
+    while let Some(chunk) = memory.next_part(body, app.settings().limits.pause.0).await? {
+        reserve_for_buffer(memory, buffer.len() + chunk.len()).await?;
+        buffer.extend_from_slice(&chunk);
         while let Some(record) = take_record(&mut buffer) {
             if app.is_stopping() {
                 return Err(ApiError::later("the server is stopping"));

@@ -124,10 +124,10 @@ impl Reading {
         // Reserve memory from the server's budget, which may wait. It takes three times the buffered bytes:
         // twice for the decoder's buffer, which may be half empty, and once for the journal's copy.
         self.buffers.resize(3 * self.decoder.buffered_bytes());
-        let published = self.publish_complete(feed);
+        let result = self.publish_complete(feed);
         // Now only the decoder's buffer counts.
         self.buffers.resize(2 * self.decoder.buffered_bytes());
-        published
+        result
     }
 
     /// Publishes the decoder's complete events, except those that an earlier pass over the source has
@@ -147,8 +147,8 @@ impl Reading {
 
     /// Gets past a line that can't be decoded, or fails if that isn't allowed.
     fn pass_over_invalid(&mut self, error: Error, feed: &Feed) -> Result<(), Stop> {
-        // If some published events are still ahead, an earlier pass has got past this line, so it isn't
-        // reported here. A fatal error is always reported, because the decoder can't continue after it.
+        // An earlier pass has got past this line if it has published events beyond it. Don't report the error
+        // then, unless it is fatal, which means that the decoder can't continue.
         let was_passed_before = self.events < self.published;
         if !was_passed_before || error.is_fatal {
             return self.skip_or_stop(error.is_fatal, with_formats(error).to_string(), feed);
@@ -169,8 +169,8 @@ impl Reading {
         self.events += repeated;
     }
 
-    /// Publishes events, and adds them to the counts and the checksum. That includes a rejected event if it
-    /// is skipped.
+    /// Publishes events, and adds them to the counts and the checksum. An event that the pipeline rejects is
+    /// added too if the input skips errors. Otherwise this fails at that event.
     fn publish_new(&mut self, events: &Events, feed: &mut Feed) -> Result<(), Stop> {
         // An event's id is `PREFIX/NUMBER`, where the number is the event's index in the source.
         let ids = self.id.as_deref().map(|prefix| Ids { prefix, next: self.events });

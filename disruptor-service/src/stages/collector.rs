@@ -154,10 +154,10 @@ pub struct Collector<D: Declaration> {
     ports: Arc<Ports>,
     callers: Callers<D::Reply>,
     /// The replies of this batch that callers may wait for, and their sequences.
-    answers: Vec<D::Reply>,
-    answered: Vec<Range<Sequence>>,
+    unsent_replies: Vec<D::Reply>,
+    unsent_ranges: Vec<Range<Sequence>>,
     /// No caller waits for a call below this sequence.
-    first_wanted: Sequence,
+    first_awaited: Sequence,
     hashes: Hashes,
     /// For each worker.
     inboxes: Vec<Inbox>,
@@ -165,7 +165,7 @@ pub struct Collector<D: Declaration> {
     next_output: Sequence,
     is_in_batch: bool,
     /// True in a [side run](crate::ring::side_run), which answers no calls and writes no outputs.
-    is_aside: bool,
+    is_side_run: bool,
     /// True if this batch has sent a message or changed a session.
     has_touched_sessions: bool,
     /// True if this batch has sent a message to a service.
@@ -180,14 +180,14 @@ impl<D: Declaration> Collector<D> {
     pub(crate) fn new(setup: Setup<D::Reply>, ports: Arc<Ports>) -> Self {
         Self {
             callers: Callers::new(),
-            answers: Vec::new(),
-            answered: Vec::new(),
-            first_wanted: Sequence::MAX,
+            unsent_replies: Vec::new(),
+            unsent_ranges: Vec::new(),
+            first_awaited: Sequence::MAX,
             hashes: Hashes::new(setup.first, setup.replays_from),
             inboxes: vec![Inbox::default(); ports.workers.len()],
             next_output: Sequence::MAX,
             is_in_batch: false,
-            is_aside: false,
+            is_side_run: false,
             has_touched_sessions: false,
             has_sent: false,
             work: 0,
@@ -223,8 +223,8 @@ impl<D: Declaration> Collector<D> {
         self.ports.receive();
         // Only a run that isn't live yet can become a side run. `side_run.begin_batch` returns whether this
         // run is one, and keeps that from changing until the batch ends.
-        self.is_aside = !self.ports.is_live.get() && self.ports.side_run.begin_batch();
-        if self.is_aside {
+        self.is_side_run = !self.ports.is_live.get() && self.ports.side_run.begin_batch();
+        if self.is_side_run {
             // Another run writes the outputs, and answers the callers. `retire` makes this run's writer drop
             // all further outputs.
             self.setup.writer.retire();
@@ -237,7 +237,7 @@ impl<D: Declaration> Collector<D> {
         // Fail the callers whose calls were lost in a disk failure. The log reuses those sequences, so these
         // callers would otherwise get the replies to other calls.
         self.callers.fail_lost();
-        self.first_wanted = self.callers.next();
+        self.first_awaited = self.callers.next();
         self.fill_inboxes();
     }
 
@@ -269,20 +269,20 @@ impl<D: Declaration> Collector<D> {
             self.store_for_client(header, reply, encoded.bytes);
         }
         if let Some(reply) = reply
-            && header.sequence >= self.first_wanted
+            && header.sequence >= self.first_awaited
         {
             self.store_for_caller(header.sequence, reply);
         }
     }
 
-    /// Keeps a reply until `answer` passes it on. Consecutive calls share one range of `answered`.
+    /// Keeps a reply until `answer_callers` passes it on. Consecutive calls share one of `unsent_ranges`.
     #[inline(always)]
     fn store_for_caller(&mut self, sequence: Sequence, reply: &D::Reply) {
-        match self.answered.last_mut() {
+        match self.unsent_ranges.last_mut() {
             Some(last) if last.end == sequence => last.end += 1,
-            _ => self.answered.push(sequence..sequence + 1),
+            _ => self.unsent_ranges.push(sequence..sequence + 1),
         }
-        self.answers.push(reply.clone());
+        self.unsent_replies.push(reply.clone());
     }
 
     /// Stores the reply to a call that came over a connection, so that the client can get it after it
@@ -298,11 +298,11 @@ impl<D: Declaration> Collector<D> {
 
     /// Passes the collected replies to their callers.
     #[inline(never)]
-    fn answer(&mut self) {
-        let mut answers = self.answers.drain(..);
-        for Range { start, end } in self.answered.drain(..) {
-            // Each range of consecutive calls has that many replies in `answers`.
-            let mut replies = answers.by_ref().take((end - start) as usize);
+    fn answer_callers(&mut self) {
+        let mut all_replies = self.unsent_replies.drain(..);
+        for Range { start, end } in self.unsent_ranges.drain(..) {
+            // Each range of consecutive calls has that many replies in `all_replies`.
+            let mut replies = all_replies.by_ref().take((end - start) as usize);
             self.callers.answer(start, &mut replies);
             // Skip the replies that no caller has taken, so that the next range begins with its own.
             replies.for_each(drop);
@@ -327,8 +327,8 @@ impl<D: Declaration> Collector<D> {
         }
     }
 
-    /// Warns that a reply can't be stored, so that retries of its call fail. Returns the reply's hash and
-    /// size all the same, or `Encoded::NONE` if it can't be encoded at all.
+    /// Warns that a reply can't be stored. Retries of its call will fail. Returns the reply's hash and size
+    /// all the same, or `Encoded::NONE` if the reply can't be encoded at all.
     #[cold]
     fn give_up_storing(&mut self, sequence: Sequence, reply: &D::Reply, error: &str) -> Encoded {
         // The call has changed the states already, so this is only a warning.
@@ -349,7 +349,8 @@ impl<D: Declaration> Collector<D> {
         self.hashes.push(sequence, hash);
     }
 
-    /// Passes an entry's outputs to their recipients, and returns `hash` with these outputs added.
+    /// Passes an entry's outputs to their recipients, and returns `hash` with these outputs added. Also sets
+    /// `next_output` to the lowest sequence that is left in the inboxes.
     #[inline(never)]
     fn collect_outputs(&mut self, sequence: Sequence, time: u64, mut hash: u64) -> u64 {
         let Self { setup, ports, hashes, has_touched_sessions, has_sent, inboxes, next_output, .. } = self;
@@ -410,16 +411,16 @@ impl<D: Declaration> Collector<D> {
     /// Fails if this replica has diverged in those entries, unless the operator has accepted that.
     fn verify_hashes(&mut self, sequence: Sequence) -> Result<(), Failure> {
         let compared = self.compare_with_leader(sequence);
-        // The comparison has moved `hashes.first()` past the entries of this record. Among those entries,
-        // take the mismatches: the entries whose outputs differ from what an earlier run has stored in the
-        // output stream. The leader's hashes decide which results are right, so a mismatch is an error only
-        // if a skipped call may have caused it.
+        // The comparison has moved `hashes.first()` past the entries of this record.
         let first_unverified = self.hashes.first();
+        // A mismatch is an entry whose outputs differ from those that an earlier run has stored in the output
+        // stream. The leader's hashes overrule the stored outputs, so forget this record's mismatches.
         let mismatches = self.setup.writer.forget_mismatches_before(first_unverified);
         let is_accepted = sequence < self.setup.accepted_below;
         if !is_accepted {
             compared?;
         }
+        // A mismatch is still an error if a skipped call may have caused it.
         self.check_skipped_calls(&mismatches)
     }
 
@@ -485,7 +486,7 @@ impl<D: Declaration> Collector<D> {
         let next = last.sequence + 1;
         self.is_in_batch = false;
         self.flush_outputs()?;
-        self.answer_waiting(next);
+        self.answer_retries_and_connects(next);
         self.setup.replies.forget_before(next - self.setup.reply_window);
         if self.ports.is_live.get() {
             self.record_hashes();
@@ -493,7 +494,7 @@ impl<D: Declaration> Collector<D> {
         self.publish_progress(next, last.version);
         // The replies follow the outputs and the progress, so that a caller finds the status and the outputs
         // of its call.
-        self.answer();
+        self.answer_callers();
         if std::mem::take(&mut self.has_touched_sessions) {
             self.release_messages(next);
         }
@@ -506,7 +507,7 @@ impl<D: Declaration> Collector<D> {
 
     /// Answers the retries and the new connections that have waited for entries below `next`.
     #[inline]
-    fn answer_waiting(&mut self, next: Sequence) {
+    fn answer_retries_and_connects(&mut self, next: Sequence) {
         for Waiting { end, request, .. } in self.callers.retries.extract_if(.., |it| it.end <= next) {
             // A retry waits until just after the call that it repeats.
             let original_call = end - 1;
@@ -526,18 +527,20 @@ impl<D: Declaration> Collector<D> {
     #[inline]
     fn publish_progress(&mut self, next: Sequence, version: u32) {
         let ports = &self.ports;
-        // The first entry whose outputs differ from the stored ones, and that no record has covered. A new
-        // leader fails at the end of its replay if there is such an entry.
+        // Report the first entry whose outputs differ from the stored ones, among the entries that no record
+        // of hashes has covered yet. A new leader fails at the end of its replay if there is such an entry.
         ports.mismatch.set(self.setup.writer.first_mismatch(next).unwrap_or(Sequence::MAX));
         ports.work.set(self.work);
         ports.outputs.set(self.setup.writer.produced.count as i64);
         ports.version.set(version.into());
-        if self.is_aside {
+        if self.is_side_run {
             // A side run answers no calls, so it must not move the gate's position. It records its progress
             // in `side_run`, and only wakes the gate's waiters.
             self.note_end_of_batch(next);
             self.setup.gate.changed.notify(usize::MAX);
         } else {
+            // Move the gate's position first. Once the batch has ended, this run may become a side run, which
+            // takes its own position from the gate.
             self.setup.gate.set_processed(next);
             self.note_end_of_batch(next);
         }
@@ -652,7 +655,7 @@ impl<D: Declaration> Drop for Collector<D> {
             self.record_hashes();
         }
         // If the run ends in the middle of a batch, pass on the replies that were collected so far.
-        self.answer();
+        self.answer_callers();
         // The gate takes the remaining callers back, and fails them once the run has ended.
         self.setup.gate.abandon(&mut self.callers);
     }

@@ -145,10 +145,9 @@ fn cores_of_other_threads(placement: &Placement, layout: Layout, threads: usize)
 fn feeder_host(name: &str, core: Option<usize>, words: Vec<usize>) -> (Host, Sender<HostWork>) {
     let (sender, receiver) = channel::<HostWork>();
     let work = Box::new(move |guests: &mut Guests<'_>| {
-        // `work` is the feeder's loop, and `guests` are the stages that it runs. If the run fails to start,
-        // the sender is dropped, and the thread ends.
-        if let Ok(work) = receiver.recv() {
-            work(guests);
+        // If the service's run fails to start, the sender is dropped, and the thread ends.
+        if let Ok(feeder_loop) = receiver.recv() {
+            feeder_loop(guests);
         }
     });
     (Host { name: format!("{name}/feeder"), core, words, work }, sender)

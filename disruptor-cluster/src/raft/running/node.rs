@@ -85,10 +85,10 @@ impl Node {
         config: Config,
     ) -> io::Result<Self> {
         let replicas = Arc::<Replicas>::default();
-        let open = Arc::clone(&replicas);
-        // The endpoint holds the connections to other nodes. It asks this function whether to keep a node's
+        let open_replicas = Arc::clone(&replicas);
+        // The endpoint holds the connections to other nodes. It asks `may_be_member` whether to keep a node's
         // address, and to keep dialling it.
-        let may_be_member = Box::new(move |disk| open.may_be_member(disk));
+        let may_be_member = Box::new(move |disk| open_replicas.may_be_member(disk));
         let endpoint = Endpoint::open(settings, Arc::clone(&world), runtime, may_be_member)?;
         let open_logs = Arc::new(OpenLogs::within_limits_of_os());
         let storage = Storage { world, identity: Arc::clone(&endpoint.identity), open_logs };

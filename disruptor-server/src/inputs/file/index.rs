@@ -127,7 +127,7 @@ impl Missing {
             all.names.add(name, at);
             let by_hash = all.heads.entry(*length).or_default();
             by_hash.entry(sha256.clone()).or_default().push(at);
-            // A first block is a weak match, so it counts only for a file that may still reappear.
+            // An equal first block is a weak match. It doesn't count for a file that is recorded as gone.
             if !*is_gone && let Some(fingerprint) = fingerprint {
                 all.beginnings.entry(fingerprint.beginning()).or_default().push(at);
             }
@@ -146,8 +146,8 @@ impl Missing {
                 candidates.extend(same_head);
             }
         }
-        // `is_named` means that the entry matches the input's path. For any other entry, such as a rotated
-        // file, an equal first block is enough to make a candidate.
+        // A named entry is one that matches the input's path. Any other, such as a rotated file, might be a
+        // shorter copy of a missing file. `is_rotated_copy_of` recognises such a copy by its first block.
         if !entry.is_named()
             && let Some(same_first_block) = self.beginnings.get(&fingerprint.beginning())
         {

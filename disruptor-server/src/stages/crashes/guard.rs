@@ -42,8 +42,8 @@ pub(crate) struct CrashGuard {
     backlog_end: Sequence,
     /// How many events and activities the stage has begun after a crash, apart from the crash's retry.
     begun_tasks: Cell<u32>,
-    /// The sequence of the stage's last crash. `None` once the stage has advanced beyond that sequence.
-    suspect: Cell<Option<Sequence>>,
+    /// The sequence of the stage's last crash. `None` once the stage retries that sequence, or has passed it.
+    crashed_at: Cell<Option<Sequence>>,
 }
 
 impl PipelineCrashes {
@@ -52,14 +52,15 @@ impl PipelineCrashes {
     pub(crate) fn guard(&self, stage: &str, committed: Sequence) -> CrashGuard {
         let id = StageId { pipeline: hash(&self.pipeline), stage: hash(stage) };
         // The sequence of the stage's last crash, unless the stage has got past it since.
-        let suspect = self.open.as_ref().and_then(|open| Some(lock(&open.state).pending(id)?.place.sequence));
+        let crashed_at =
+            self.open.as_ref().and_then(|open| Some(lock(&open.state).pending(id)?.place.sequence));
         CrashGuard {
             open: self.open.clone(),
             id,
             pipeline: self.pipeline.clone(),
             backlog_end: committed,
             begun_tasks: Cell::new(0),
-            suspect: Cell::new(suspect),
+            crashed_at: Cell::new(crashed_at),
         }
     }
 }
@@ -76,9 +77,9 @@ impl CrashGuard {
     ) -> Result<T, Failure> {
         let Some(open) = &self.open else { return run() };
         let place = Place { id: self.id, sequence };
-        // `crashes` counts the crashes in a row before this process. Even if a clean stop has reset it to 0,
-        // the stage may still have a verdict from an earlier crash.
-        let follows_crash = open.crashes > 0 || self.suspect.get().is_some();
+        // `open.crashes` counts the crashes in a row before this process. A clean stop resets that count, but
+        // keeps the verdicts, so check the stage's own last crash too.
+        let follows_crash = open.crashes > 0 || self.crashed_at.get().is_some();
         // Both guards last until `run` returns. If the process is killed meanwhile, the marker tells the next
         // process this place. On a fatal signal, the attribution makes the signal handler record it.
         let _marker = if follows_crash { self.admit(open, place, stopper)? } else { None };
@@ -123,9 +124,9 @@ impl CrashGuard {
             // saving a snapshot. The retry of that activity comes later.
             let is_retry_of_crash = record.place == place;
             if is_retry_of_crash {
+                self.crashed_at.set(None);
                 // `mark_suspect` waits for a limited time to run this stage alone, so that another crash has
                 // only one possible cause. If the process survives, dropping the marker clears the verdict.
-                self.suspect.set(None);
                 return Ok(Some(open.mark_suspect(place, stopper)));
             }
         }
@@ -137,12 +138,13 @@ impl CrashGuard {
     fn mark_if_needed<'a>(&self, open: &'a Open, place: Place, stopper: &Stopper) -> Option<Marker<'a>> {
         let earlier_tasks = self.begun_tasks.get();
         self.begun_tasks.set(earlier_tasks.saturating_add(1));
+        // An activity has a negative sequence, so it always counts as part of the backlog.
         let is_in_backlog = place.sequence < self.backlog_end;
         let needs_marker = match open.crashes {
             0 => false,
             1 => is_in_backlog && earlier_tasks < MAX_MARKED_EVENTS,
-            // On a replica, the backlog may not have been committed yet when the stage started, so
-            // `backlog_end` may be too low.
+            // Mark the first events even beyond `backlog_end`. On a replica, that end can be too low, because
+            // the backlog may not have been committed yet when the stage started.
             _ => is_in_backlog || earlier_tasks < MIN_MARKED_EVENTS,
         };
         if needs_marker { Some(open.mark(place, stopper)) } else { None }
@@ -150,7 +152,7 @@ impl CrashGuard {
 
     /// Returns the record of the stage's last crash, if its verdict applies at `place`.
     fn due_record(&self, open: &Open, place: Place) -> Option<Record> {
-        let crashed_at = self.suspect.get()?;
+        let crashed_at = self.crashed_at.get()?;
         if !verdict_applies(crashed_at, place.sequence) {
             return None;
         }
@@ -160,6 +162,8 @@ impl CrashGuard {
     /// Returns why the stage must not retry the event or activity at which it last crashed, or `None` if it
     /// may retry.
     fn refusal(&self, open: &Open, record: &Record) -> Option<Failure> {
+        // `signals` and `kills` count the crashes at `place`. `stage_signals` counts the stage's fatal
+        // signals at all places.
         let Record { place, signals, kills, stage_signals, .. } = *record;
         let task = describe_task(place.sequence);
         let killed = format!(

@@ -31,7 +31,8 @@ impl DeliveryWriter {
         // Only a logged delivery makes room in a full channel, so don't wait for the interval then.
         let is_due = is_channel_full || self.written_at.is_none_or(|at| at.elapsed() >= DELIVERED_INTERVAL);
         gate.refuse_clients(refusal);
-        // The previous entries must be processed or lost before new ones are written.
+        // Forget the receipt of the previous entries once they are processed or lost. Write no new ones until
+        // then, because `confirmations` still returns their deliveries.
         self.in_flight.take_if(|receipt| !gate.is_in_flight(receipt));
         if is_due && self.in_flight.is_none() {
             self.write_now(gate, ports);
@@ -46,8 +47,8 @@ impl DeliveryWriter {
         if confirmations.is_empty() {
             return None;
         }
-        // Each entry also records that the stages have handled all entries below `handled`.
-        // `is_handled_in_log` later takes that as proof.
+        // Each delivery also records how far the stages have got. `is_handled_in_log` reads that later, as
+        // proof that they have handled an entry.
         let handled = gate.processed();
         let mut entries = Vec::new();
         for (target, count) in &confirmations {
@@ -55,6 +56,7 @@ impl DeliveryWriter {
         }
         self.in_flight = gate.append_for_channel(&entries, Instant::now()).ok();
         self.written_at = Some(Instant::now());
+        // The receipt is that of the last entry.
         self.in_flight.as_ref().map(|receipt| receipt.sequence() + 1)
     }
 }
