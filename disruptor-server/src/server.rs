@@ -142,9 +142,10 @@ impl Server {
         }
     }
 
-    /// Reads the configuration, and applies either all of its settings or none. Returns the configuration,
-    /// whose new pipelines the caller creates afterwards. The settings come first, because a full disk that
-    /// prevents a new pipeline must not keep a revoked token valid.
+    /// Reads the configuration, and applies either all of its settings or none.
+    ///
+    /// Returns the configuration, so that the caller can create its new pipelines afterwards. In the other
+    /// order, a failure to create a pipeline, as on a full disk, would leave a revoked token valid.
     fn reload_settings(&self) -> Result<Config, Error> {
         let Running { app, builder, .. } = self.running();
         let (config, kinds) = read_config(builder)?;
@@ -188,8 +189,8 @@ impl Server {
     fn run_until_signal(self, hang_ups: HangUps, started: impl FnOnce(&Self)) -> Result<(), Error> {
         let limit = self.running().builder.stop_within;
         let signals = Signals::listen(limit, hang_ups).map_err(Error::Start)?;
-        // Announce the start, to the caller and to systemd, only after `Signals::listen`. Otherwise the first
-        // clients could use up the file descriptors that it needs.
+        // Announce the start, to the caller and to systemd, only now. `Signals::listen` needs file
+        // descriptors, which the first clients could otherwise use up.
         started(&self);
         notify(NotifyState::Ready);
         while signals.wait() == Request::Reload {
@@ -244,15 +245,16 @@ impl Running {
         // `opener` opens pipelines in the background. Stop it only now, because requests in flight may have
         // been waiting for all pipelines to open.
         drop(opener);
-        let left = || deadline.saturating_duration_since(Instant::now());
+        let time_left = || deadline.saturating_duration_since(Instant::now());
         // Other servers take over the pipelines that this server leads.
-        let mut busy = app.cluster.as_ref().map_or_else(Vec::new, |cluster| cluster.stop(left()));
+        let mut busy = app.cluster.as_ref().map_or_else(Vec::new, |cluster| cluster.stop(time_left()));
         // Stop the services. Each writes a snapshot, so that its next start needs no replay. This concerns
         // only local services, because `cluster.stop` has already detached the replicated ones.
         for service in app.pipelines.kinds().services.all() {
             service.backend.stop();
         }
-        busy.extend(app.pipelines.close(left()));
+        busy.extend(app.pipelines.close(time_left()));
+        // Dropping `traces` sends the last spans.
         drop(traces);
         runtime.shutdown_background();
         if !busy.is_empty() {

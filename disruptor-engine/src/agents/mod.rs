@@ -209,7 +209,7 @@ impl<M: MessageType> Engine<M> {
             let known = self.order.iter().map(|(name, _)| name.clone()).collect();
             return Err(ControlError::Unknown { agent: agent.to_owned(), known });
         }
-        // A drained agent has stopped until the engine restarts, so it would never get the command.
+        // A reload asks for a new running agent, but a drained agent stays stopped until the engine restarts.
         if control == Control::Reload && self.is_agent_drained(agent) {
             return Err(ControlError::Drained { agent: agent.to_owned() });
         }
@@ -326,14 +326,15 @@ impl<M: MessageType> fmt::Debug for Engine<M> {
 /// Tells the agents to stop, but doesn't wait for them, because an agent may be stuck.
 impl<M: MessageType> Drop for Engine<M> {
     fn drop(&mut self) {
-        // If an earlier call of `stop` has timed out, some agents were told to stop, but are still busy. They
-        // must not write once the engine is gone. The fence guards each write to the files of the stream's
-        // consumers, and revoking it makes those writes fail once the stream is closed.
+        // If an earlier call of `stop` has timed out, some agents were told to stop (`stops`), but are still
+        // busy. Look for them before `tell_to_stop`, which sets that flag for all agents.
         let has_outlived_stop =
             |agent: &Arc<Shared>| agent.stops() && agent.progress.state() != AgentState::Stopped;
         if let Backend::Durable(stream, _) = &self.backend
             && self.agents.iter().any(has_outlived_stop)
         {
+            // The busy agents must not write once the engine is gone. This makes all writes to the consumers'
+            // files fail as soon as the stream is closed.
             stream.core().consumers.fence.revoke();
         }
         self.tell_to_stop();

@@ -64,8 +64,8 @@ impl Consumers {
         findings: Arc<Findings>,
     ) -> Result<Self, Error> {
         let directory = stream.join("consumers");
-        // `create_directories` would sync an existing directory that is empty. That sync can wait until the
-        // first consumer is created.
+        // Skip `create_directories` if the directory exists, because it would sync the name of an empty one
+        // again. That sync can wait until the first consumer is created.
         if !directory.is_dir() {
             files::create_directories(&directory).map_err(Error::io("create", &directory))?;
         }
@@ -153,10 +153,10 @@ impl Consumers {
         if let Some(consumer) = self.get(name) {
             return Ok(consumer);
         }
-        // Opening creates the consumer's files. `guard` refuses that if the stream is closed, and may have
-        // been opened again. Lock `by_name` only afterwards, because it must not be held while waiting for
-        // the disk.
+        // Opening creates the consumer's files. `guard` refuses that if the stream has been closed, and its
+        // directory might belong to a later opening by now.
         let consumer = Arc::new(self.fence.guard(|| self.open_named(name, Vec::new()))?);
+        // Lock `by_name` only now, because it must not be held while waiting for the disk.
         let mut by_name = self.by_name.write().unwrap_or_else(PoisonError::into_inner);
         by_name.insert(name.to_owned(), Arc::clone(&consumer));
         Ok(consumer)
@@ -270,8 +270,8 @@ impl Consumers {
             return Err(Error::Taken { name: name.to_owned() });
         }
         self.remove_files(name)?;
-        // A group also has a note with its latest changes. Remove that last: a group that survived a crash
-        // without the note would lose acknowledgements.
+        // A group also has a note with its latest changes. Remove the note after the group. In the other
+        // order, a crash could leave the group without its note, and so lose acknowledgements.
         if consumer.is_group() {
             self.remove_files(&consumer.changes_name())?;
         }
@@ -281,8 +281,8 @@ impl Consumers {
     /// Removes a consumer's directory, and forgets the consumer if the directory is then gone.
     fn remove_files(&self, name: &str) -> Result<(), Error> {
         let Some(removed) = self.get(name) else { return Ok(()) };
-        // Readers of the files wait for this lock, so that they don't mistake the removal for damage. The
-        // lock contains the `slots`: the two files in which a group or its note is saved.
+        // Readers of the files wait for this lock, so that they don't mistake the removal for damage. `slots`
+        // are the two files in which a group or its note is saved, and `None` for any other consumer.
         let mut slots = lock(&removed.saving);
         let outcome = self.fence.guard(|| remove_directory(&removed.directory));
         // `remove_directory` renames the directory first, so it may be gone despite an error. Keeping the

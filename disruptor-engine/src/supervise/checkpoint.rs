@@ -70,14 +70,14 @@ impl<T: Task> Supervisor<T> {
     }
 
     /// Loads the task's snapshot, if there is one. Returns the event at which the replay must begin, or
-    /// `None` if the task is stateless. `has_state` is the result of `Task::start`.
-    fn restore(&mut self, has_state: bool) -> Result<Option<Sequence>, Failure> {
+    /// `None` if the task is stateless. `reports_state` is the result of `Task::start`.
+    fn restore(&mut self, reports_state: bool) -> Result<Option<Sequence>, Failure> {
         match self.named.load_snapshot() {
-            // Load the snapshot even if `has_state` is false. A task may report no state only because it has
-            // just started, and its state is still empty.
-            Ok(Some((replay_from, state))) => self.restore_from_snapshot(replay_from, &state, has_state),
-            Ok(None) => self.restore_without_snapshot(has_state),
-            Err(Error::Damaged { reason, .. }) => Err(self.snapshot_error(reason, has_state)),
+            // Load the snapshot even if the task reports no state. The task has just started, so it might
+            // have a state that is still empty.
+            Ok(Some((replay_from, state))) => self.restore_from_snapshot(replay_from, &state, reports_state),
+            Ok(None) => self.restore_without_snapshot(reports_state),
+            Err(Error::Damaged { reason, .. }) => Err(self.snapshot_error(reason, reports_state)),
             Err(other) => Err(wait(other)),
         }
     }
@@ -87,12 +87,12 @@ impl<T: Task> Supervisor<T> {
         &mut self,
         replay_from: Sequence,
         state: &[u8],
-        has_state: bool,
+        reports_state: bool,
     ) -> Result<Option<Sequence>, Failure> {
         let Mark { position, counts } = self.handled;
         // The status shows the events to replay as lag. A negative number counts as 0.
         self.progress.set_replaying(position - replay_from);
-        if self.load_state(state, has_state)? == Load::Ignored {
+        if self.load_state(state, reports_state)? == Load::Ignored {
             self.progress.set_replaying(0);
             return Ok(None);
         }
@@ -107,8 +107,8 @@ impl<T: Task> Supervisor<T> {
 
     /// Like `restore`, if there is no snapshot. A task with state then replays every event that it has ever
     /// received.
-    fn restore_without_snapshot(&mut self, has_state: bool) -> Result<Option<Sequence>, Failure> {
-        if !has_state {
+    fn restore_without_snapshot(&mut self, reports_state: bool) -> Result<Option<Sequence>, Failure> {
+        if !reports_state {
             self.progress.set_replaying(0);
             return Ok(None);
         }
@@ -118,21 +118,21 @@ impl<T: Task> Supervisor<T> {
         if first_retained > first_received {
             return Err(self.gap_error(first_received, first_retained));
         }
-        // The task has just started, so this saves its empty state. Retention keeps the events after a
-        // snapshot, so it then can't remove events that the replay still needs.
+        // Save the task's initial, empty state, to protect the events that the replay needs: retention keeps
+        // all events after a snapshot.
         self.save_snapshot(first_received)?;
         Ok(Some(first_received))
     }
 
-    /// Passes a snapshot's state to the task. `has_state` is the result of `Task::start`.
-    fn load_state(&mut self, state: &[u8], has_state: bool) -> Result<Load, Failure> {
+    /// Passes a snapshot's state to the task. `reports_state` is the result of `Task::start`.
+    fn load_state(&mut self, state: &[u8], reports_state: bool) -> Result<Load, Failure> {
         let result = catch(|| match self.task.load(state) {
             Ok(()) => Ok(Load::Loaded),
             // Only a task with state has to support snapshots.
-            Err(error) if !has_state && is_unsupported(&error) => Ok(Load::Ignored),
+            Err(error) if !reports_state && is_unsupported(&error) => Ok(Load::Ignored),
             Err(error) => Err(error),
         });
-        result.map_err(|reason| self.snapshot_error(&reason, has_state))
+        result.map_err(|reason| self.snapshot_error(&reason, reports_state))
     }
 
     /// Returns the first event that the task ever received. All events before it count as `expired`, whether
@@ -148,12 +148,13 @@ impl<T: Task> Supervisor<T> {
     }
 
     /// Returns the `Failure::Halt` for a snapshot that can't be loaded. Its text tells the operator what to
-    /// do. `replays` says whether the task would rebuild its state from the log if it had no snapshot.
-    fn snapshot_error(&self, reason: &str, replays: bool) -> Failure {
+    /// do. `reports_state` is the result of `Task::start`. Without a snapshot, only a task that reports state
+    /// rebuilds it from the log.
+    fn snapshot_error(&self, reason: &str, reports_state: bool) -> Failure {
         let path = self.named.snapshot_path();
         let next = self.named.snapshot().unwrap_or(0);
         let has_all_events = || self.first_event().is_ok_and(|first| first <= self.origin());
-        let otherwise = if replays && has_all_events() {
+        let otherwise = if reports_state && has_all_events() {
             format!("move {} away to rebuild the state from the log", path.display())
         } else {
             format!("restore {} from a backup, or {}", path.display(), self.start_over())
@@ -204,7 +205,7 @@ impl<T: Task> Supervisor<T> {
     /// has elapsed, or if the task asks for that.
     #[inline]
     pub(super) fn checkpoint_if_due(&mut self, now: Instant) -> Result<(), Failure> {
-        self.notice_state()?;
+        self.snapshot_if_newly_stateful()?;
         if self.has_state == Some(true) && self.snapshots.is_due(self.consumer.next) {
             self.checkpoint()?;
         }
@@ -215,17 +216,17 @@ impl<T: Task> Supervisor<T> {
     }
 
     /// Checks whether a task that seemed stateless has a state by now, and if so saves its first snapshot. A
-    /// task may return no snapshot while its state is empty.
+    /// task can seem stateless because `Task::save` returns `None` while the state is empty.
     ///
     /// Unlike other snapshots, the first one is saved before the position is stored. Otherwise a crash in
     /// between would make the task appear stateless after the restart.
     #[inline]
-    fn notice_state(&mut self) -> Result<(), Failure> {
+    fn snapshot_if_newly_stateful(&mut self) -> Result<(), Failure> {
         let seemed_stateless = self.has_state == Some(false);
         if seemed_stateless && self.task.save().is_some() {
+            let next = self.consumer.next;
             // As in every checkpoint, the effects must be durable first. A restart resumes after this
             // snapshot, and doesn't repeat them.
-            let next = self.consumer.next;
             self.task.sync()?;
             self.save_snapshot(next)?;
             self.has_state = Some(true);
@@ -237,7 +238,7 @@ impl<T: Task> Supervisor<T> {
 
     /// Stores the position, and then a snapshot if the state has changed.
     pub(super) fn checkpoint(&mut self) -> Result<(), Failure> {
-        self.notice_state()?;
+        self.snapshot_if_newly_stateful()?;
         self.store()?;
         let next = self.consumer.next;
         let is_snapshot_outdated = next != self.snapshots.next;
@@ -269,9 +270,9 @@ impl<T: Task> Supervisor<T> {
     /// Stores the position, once the task's effects up to that position are durable.
     pub(super) fn store(&mut self) -> Result<(), Failure> {
         let has_moved = self.handled.position != self.stored.position;
-        // A task can ask for a store although its position hasn't moved, but only a started task is asked.
         // `has_state` is `None` until the task is started.
         let is_started = self.has_state.is_some();
+        // A started task can demand a store although its position hasn't moved.
         if has_moved || (is_started && self.task.must_store()) {
             self.task.sync()?;
             self.consumer.store().map_err(wait)?;

@@ -28,7 +28,7 @@ use crate::pipelines::{RECORD, is_replica};
 use crate::util::{if_there, log};
 
 /// What marks a stream's directory as a replica, on NATS and on Raft.
-const POSITION_FILE: &str = "replica.json";
+const REPLICA_FILE: &str = "replica.json";
 const RAFT_DIRECTORY: &str = "raft";
 
 const TOMBSTONES: &str = "deleted.json";
@@ -83,8 +83,8 @@ impl Record {
     }
 
     /// Returns the record of the replica in this directory. If the stored record is missing, or has another
-    /// pipeline id than the replica's stream, a new one is built from the replica's other files, if they
-    /// allow that. Nothing is written.
+    /// pipeline id than the replica's stream, this tries to rebuild it from the replica's other files.
+    /// Nothing is written.
     fn read(directory: &Path) -> Option<Self> {
         let stored = Self::stored(directory);
         let definition = read_definition(directory).ok().filter(|definition| definition.is_replicated());
@@ -121,6 +121,7 @@ impl Record {
         }
         if directory.is_dir() && !path.exists() {
             // An earlier attempt may have ended between making the directory and syncing its name.
+            // `create_directories` makes up for that sync only if the directory is empty.
             files::sync_parent(directory)?;
         }
         files::create_directories(directory)?;
@@ -137,14 +138,15 @@ fn is_private_file_with(path: &Path, contents: &[u8]) -> bool {
 /// Whether a replica may have events. Returns false only if its `replica.json` shows that it has never seen a
 /// leader.
 fn may_have_events(directory: &Path) -> bool {
-    let bytes = fs::read(directory.join(STREAM).join(POSITION_FILE)).unwrap_or_default();
+    let bytes = fs::read(directory.join(STREAM).join(REPLICA_FILE)).unwrap_or_default();
     let is_on_raft = directory.join(STREAM).join(RAFT_DIRECTORY).exists();
     if is_on_raft {
-        // Only replicas on NATS record their leader, so this one may have seen a leader.
+        // Only replicas on NATS record their leader in `replica.json`, so the file can't rule out events.
         return true;
     }
     let Ok(json) = serde_json::from_slice::<serde_json::Value>(&bytes) else { return true };
-    // The file also has a position, but that is written only periodically, and may lag behind the events.
+    // Don't judge by the position in the file. It is written only periodically, and may lag behind the
+    // events.
     !json["leader"].is_null()
 }
 
@@ -156,10 +158,10 @@ pub(super) fn unmark(directory: &Path) -> io::Result<()> {
     ConsumerFiles::remove(&directory.join(STREAM), REPLICATE).map_err(io::Error::other)?;
     // Remove `replica.json` before Raft's log, because that file without a Raft log would look like damage.
     // `if_there` ignores a file that is already gone.
-    let position = directory.join(STREAM).join(POSITION_FILE);
-    if_there(fs::remove_file(&position))?;
+    let replica_file = directory.join(STREAM).join(REPLICA_FILE);
+    if_there(fs::remove_file(&replica_file))?;
     if_there(fs::remove_dir_all(directory.join(STREAM).join(RAFT_DIRECTORY)))?;
-    if_there(files::sync_parent(&position))?;
+    if_there(files::sync_parent(&replica_file))?;
     // Remove the record last, and sync that too. If a power failure brought the record back, the pipeline
     // would open as a replica, although it has accepted events as a local one.
     let record = directory.join(RECORD);

@@ -111,8 +111,8 @@ impl Cluster {
     /// round of reconciliation has succeeded.
     fn check_backend(&self, is_reconciled: bool) {
         if self.is_raft() {
-            // Ask even after a failed round, because a peer that is refused may be why the cluster's list of
-            // pipelines can't be read.
+            // Ask even after a failed round. Raft's warnings are about the peers, and a refused peer may be
+            // the reason why the round couldn't read the list.
             self.update_raft_warnings();
         } else if self.is_nats_check_due() && is_reconciled {
             self.update_nats_warnings();

@@ -35,8 +35,8 @@ pub(super) fn enter(account: Account, progress: Arc<Progress>) {
     INPUT.set(Input { account, progress });
 }
 
-/// Resizes a reservation, and waits for at most `timeout` until the budget has room. Returns false, without
-/// resizing, if the time has passed or if `progress` says that the input should stop.
+/// Waits until the budget has room, and then resizes the reservation. Returns false, without resizing, once
+/// `timeout` has passed or `progress` says that the input should stop.
 pub(super) fn wait(
     reservation: &mut Reservation,
     bytes: usize,
@@ -71,9 +71,10 @@ impl Buffers {
     }
 }
 
-/// Decompresses a source if it is compressed. Reading fails if it would need most of the budget.
+/// Decompresses a source if it is compressed. Reading fails if the decompressor needs more than three
+/// quarters of the memory budget.
 pub(super) fn decompress<'a>(source: impl Read + Send + 'a) -> io::Result<Decompressed<'a>> {
-    // All inputs together may reserve a quarter of the budget, so three such shares are three quarters.
+    // The inputs' share is a quarter of the budget. `Buffers::resize` can exceed that share, after a wait.
     let max_bytes = INPUT.with_borrow(|input| input.account.share(Use::Inputs).saturating_mul(3));
     let mut buffers = Buffers::default();
     // The decompressor calls this closure with the number of bytes that it is about to need. The closure owns

@@ -106,7 +106,7 @@ pub(super) struct TypedCalls<D: Declaration> {
     /// Outcomes stay typed until the socket has room, so that their JSON is never buffered without bound.
     outcomes: VecDeque<Numbered<D::Reply>>,
     /// The average size of the last replies, as an estimate for the next ones.
-    reply_bytes: usize,
+    average_reply_bytes: usize,
 }
 
 /// A call's number, and the place of its input.
@@ -127,7 +127,7 @@ impl<D: Declaration> TypedCalls<D> {
             staged: Vec::new(),
             retries_bytes: 0,
             outcomes: VecDeque::new(),
-            reply_bytes: 0,
+            average_reply_bytes: 0,
         }
     }
 
@@ -167,13 +167,13 @@ impl<D: Declaration> TypedCalls<D> {
     }
 
     /// Returns the sequence of the next outcome that will be written, or `None` if no outcome is waiting.
+    /// Private messages with lower sequences must be written before that outcome.
     #[inline]
     fn next_reply_sequence(&self) -> Option<Sequence> {
         let (_, outcome) = self.outcomes.front()?;
         match outcome {
             Ok(answer) => Some(answer.sequence),
-            // An error has no sequence. With -1, no private message is due before it, so it is written at
-            // once.
+            // An error has no sequence. No private message is below -1, so the error is written at once.
             Err(_) => Some(-1),
         }
     }
@@ -182,6 +182,7 @@ impl<D: Declaration> TypedCalls<D> {
     /// reaches `max_bytes`. Returns false if none is due. After true, more may be due, so call this again.
     #[inline]
     fn write_private_messages(&mut self, message: &mut Vec<u8>, max_bytes: usize) -> bool {
+        // With `None`, no outcome is waiting, and the connection itself knows which messages are due.
         let before = self.next_reply_sequence();
         if !self.connection.has_messages(before) {
             return false;
@@ -263,7 +264,7 @@ impl<D: Declaration> Calls for TypedCalls<D> {
     }
 
     fn window(&self) -> usize {
-        (MAX_REPLIES_BYTES / self.reply_bytes.max(1)).clamp(1, self.credit())
+        (MAX_REPLIES_BYTES / self.average_reply_bytes.max(1)).clamp(1, self.credit())
     }
 
     fn is_retry(&self, number: u64) -> bool {
@@ -278,7 +279,7 @@ impl<D: Declaration> Calls for TypedCalls<D> {
         }
         let start = self.inputs.len();
         if self.connection.is_retry(number) {
-            // The service already has the call, so the staged input is empty. The body is only compared with
+            // `try_send` ignores a retry's input, so add nothing to `inputs`. The body is only compared with
             // the logged one.
             self.expect_input(number, body);
         } else {
@@ -301,8 +302,8 @@ impl<D: Declaration> Calls for TypedCalls<D> {
         for run in self.staged.chunk_by(|one, next| one.number + 1 == next.number) {
             let first = run[0].number;
             let inputs = run.iter().map(|call| &self.inputs[call.start..call.end]);
-            // `acknowledged` may come from a later frame, and so lie beyond this run's first call. Each call
-            // of the run must still get its outcome, so acknowledge only the calls before the run.
+            // The client may have sent its acknowledgement after these calls, so `acknowledged` can exceed
+            // `first`. Each call of the run must still get its outcome, so acknowledge only earlier calls.
             let acknowledged_before_run = acknowledged.min(first);
             if let Err(error) = self.connection.try_send(first, acknowledged_before_run, arrived, inputs) {
                 // This run and the later ones stay staged.
@@ -324,8 +325,8 @@ impl<D: Declaration> Calls for TypedCalls<D> {
     }
 
     fn poll_outcomes(&mut self, acknowledged: u64, context: &mut Context<'_>) -> Result<(), CallError> {
-        // Private messages wait for the replies before them. They needn't wait for replies that the client
-        // has acknowledged.
+        // The connection holds back a private message until the replies to earlier calls are passed on. Tell
+        // it which calls the client has acknowledged, because messages needn't wait for those replies.
         self.connection.acknowledge(acknowledged);
         let mut keep =
             |number, outcome: Result<_, _>| self.outcomes.push_back((number, outcome.map_err(Box::new)));
@@ -359,9 +360,9 @@ impl<D: Declaration> Calls for TypedCalls<D> {
             replies += 1;
             total_bytes += message.len() - start;
         }
-        // Remember the replies' average size, if there were any. `window` limits the calls in flight by it.
+        // `window` uses the average to limit the calls in flight. Without replies, the old average stays.
         if let Some(average) = usize::checked_div(total_bytes, replies) {
-            self.reply_bytes = average;
+            self.average_reply_bytes = average;
         }
         (replies, None)
     }
@@ -375,6 +376,6 @@ impl<D: Declaration> Calls for TypedCalls<D> {
             + self.retries_bytes
             + self.staged.capacity() * size_of::<Staged>()
             + self.outcomes.capacity() * size_of::<Numbered<D::Reply>>()
-            + self.outcomes.len() * self.reply_bytes
+            + self.outcomes.len() * self.average_reply_bytes
     }
 }

@@ -55,7 +55,8 @@ pub(super) async fn respond(node: Arc<Node>, Incoming { caller, link, number, re
             Err(error) => refusal(error),
         },
         Request::GiveUp(key) => let_give_up(&node, &key).unwrap_or_else(refusal),
-        // The leader of `term` is reopening its replica. For a short time, leave the election to it.
+        // The caller has led `term`, and is reopening its replica. For a short time, leave the election to
+        // the caller.
         Request::Returning(key, term) => {
             node.returns.expect(key, caller.disk, term);
             Reply::Done
@@ -187,10 +188,10 @@ impl Replica {
             }
             // For a linearizable read: confirm that this replica leads, and return its committed sequence.
             Call::ReadIndex => {
-                // A rival is a replica with a conflicting history, as after two recoveries at once. If it
-                // prevails, this side takes no events, and refuses these reads too. Only the list of
-                // pipelines (`REGISTRY`) stays readable, so that the server can tell which pipelines are
-                // affected.
+                // A rival is a replica with a conflicting history, as after two recoveries at once. If the
+                // rival's history prevails, this replica takes no events, and refuses these reads too. Only
+                // the list of pipelines (`REGISTRY`) stays readable, so that the server can tell which
+                // pipelines are affected.
                 if let Some(rival) = self.rival(node).filter(|it| it.prevails && self.key != Key::REGISTRY) {
                     return Err(io::Error::other(rival.alert));
                 }
@@ -204,6 +205,7 @@ impl Replica {
             // Another long poll: the leader replies once this follower falls behind.
             Call::WatchLag(follower) => Box::pin(self.hold_lag_watch(follower)).await?,
             Call::Remove(name) => Box::pin(self.remove_voter(&name)).await?,
+            // A fetch from another node doesn't get here: the free function `respond` passes it to a job.
             Call::Fetch(fetch) => self.machine.unblock(|machine| machine.fetch(fetch)).await?,
         })
     }
@@ -232,10 +234,11 @@ impl Replica {
     /// handing over to the candidate.
     fn vote_request(&self, candidate: Ballot, last: Option<Id>, is_transfer: bool) -> VoteRequest<Types> {
         let own = self.vote();
-        // A replica refuses its vote during its leader's lease, so a handover must end that lease. It does so
-        // by naming this replica's current vote in `leadership_transfer_from`. The leader that hands over has
-        // an earlier term than the candidate. If this replica already follows a newer leader, that leader
-        // keeps its lease.
+        // openraft refuses to vote during the current leader's lease. For a handover, end that lease by
+        // naming this replica's current vote in `leadership_transfer_from`.
+        //
+        // The leader that hands over has an earlier term than the candidate. If this replica's term isn't
+        // earlier, it already follows a newer leader, which keeps its lease.
         let ends_lease = is_transfer && own.term < candidate.term;
         VoteRequest {
             vote: candidate.into(),
@@ -287,8 +290,8 @@ impl Replica {
         Ok(match message {
             Protocol::Append { vote, previous, entries, committed, checked } => {
                 // `checked` is a range of a service's calls, whose outputs the service has checked on the
-                // leader. This standby needn't check them again. The calls are committed, so the range is
-                // stored before openraft checks whether the sender still leads.
+                // leader. This standby needn't check them again. The range has only committed calls, so it is
+                // safe to store it before openraft has verified that the sender still leads.
                 self.machine.stream.set_checked(checked);
                 let prev_log_id = previous.map(Into::into);
                 let leader_commit = committed.map(Into::into);

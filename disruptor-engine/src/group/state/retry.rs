@@ -70,8 +70,8 @@ impl GroupState {
             // letter, so the coming delivery serves as the retry.
             return Ok(());
         }
-        // Only an open event can be marked as a retry. Without the mark, another failure could give a dead
-        // letter equal to this one, which wouldn't be stored.
+        // Refuse, because an unread event isn't open, and so can't be marked as a retry. If the event failed
+        // again without the mark, its new dead letter could equal `letter`, and then wouldn't be stored.
         refuse_retry(letter, "has an event that the group will deliver again anyway: let a worker pull it")
     }
 

@@ -151,9 +151,11 @@ struct Encoded<'b> {
     is_known_to_decode: bool,
 }
 
-/// Encodes an input inside `checked`. There, an `encode` that this crate's macros have generated fails unless
-/// the value would read back the same. A hand-written `encode` has no such check. An error or a panic becomes
-/// the reason why the input can't be stored.
+/// Encodes an input, and finds out whether the encoder itself has checked that the value reads back the same.
+/// An error or a panic becomes the reason why the input can't be stored.
+///
+/// Inside `checked`, an `encode` that this crate's macros have generated makes that check, and fails if the
+/// value wouldn't read back the same. A hand-written `encode` has no such check.
 #[inline]
 fn encode_checked<'b, D: Declaration>(
     buffer: &'b mut EncodeBuffer,

@@ -109,12 +109,15 @@ impl<'a> Run<'a> {
             && state.applied.next == self.store.stream.committed()
     }
 
-    /// Makes the stream refuse events for this reason, or accept them again if it is `None`. Does nothing
-    /// while a job holds the lock for reading the stream, so the caller must repeat the call in every turn.
+    /// Makes the stream refuse events for this reason, or accept them again if it is `None`.
+    ///
+    /// A job that reads the stream holds the lock `source` while it waits for the disk. This function then
+    /// does nothing instead of blocking, so the caller must repeat the call in every turn.
     pub(super) fn refuse_events(&mut self, reason: Option<String>) {
         if reason != self.refusal
             && let Ok(source) = self.replica.machine.source.try_lock()
         {
+            // `source` is `None` once the stream is closed.
             if let Some(source) = &*source {
                 source.refuse_events(reason.clone());
             }
@@ -214,8 +217,7 @@ impl Group {
     }
 
     /// Starts a job that checks and repairs the files that the replica keeps beside the stream, such as its
-    /// checkpoint. If Raft's log is damaged, the job orders this task to reopen the replica, because only
-    /// that can repair the log.
+    /// checkpoint.
     fn begin_scrub(&self, replica: Arc<Replica>) {
         let details = self.status_publisher.details.clone();
         let site = Arc::clone(&self.site);
@@ -228,6 +230,7 @@ impl Group {
             let began = std::time::Instant::now();
             let is_log_damaged = site.scrub(&replica.machine, &mut report);
             match is_log_damaged {
+                // Only opening the replica repairs Raft's log. That needs no special `Repair`.
                 Ok(true) => replica.order(Order::Reopen(Repair::Nothing)),
                 Ok(false) => details.send_modify(|details| {
                     // Keep the later time, because checks can overlap, and an earlier one may end last.
@@ -251,10 +254,10 @@ impl Group {
         let _active = is_active.then(|| turns.count_as_active());
         let interval = if is_active { turns.active_interval() } else { turns.idle_interval() };
         let turn = turns.next(interval);
-        // After a stop, no more commands are read. The channel may be closed by then, and would always be
-        // ready.
         tokio::select! {
             biased;
+            // Read no more commands once a stop is requested. The channel may be closed by then, and `recv`
+            // would always be ready.
             command = self.commands.recv(), if self.wishes.stop.is_none() => {
                 self.handle_command(command);
                 Woken::Turn

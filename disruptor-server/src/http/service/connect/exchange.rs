@@ -83,23 +83,24 @@ pub(super) struct Exchange<'a> {
     refused: Option<(u64, ApiError)>,
     /// Once this is set, no more frames are read, and the connection ends when all requests are answered.
     end: Option<End>,
-    /// The numbers of requests and of calls' outcomes so far.
-    requests: u64,
-    outcomes: u64,
+    /// Counts the calls, queries and requests to leave.
+    requests_read: u64,
+    /// Counts only the outcomes of admitted calls.
+    outcomes_written: u64,
     ticks: Ticks,
     /// For how long the client has sent no request or, if it has a session, no bytes.
-    for_requests: Wait,
+    wait_for_client_send: Wait,
     /// For how long the service has answered no call.
-    for_service: Wait,
+    wait_for_service: Wait,
     /// For how long the client has read nothing.
-    for_socket: Wait,
+    wait_for_client_read: Wait,
     silence: Silence,
     since_heartbeat: Duration,
     /// True if the client has asked to close its session. That request waits until the staged calls are
     /// admitted.
-    is_leaving: bool,
+    has_pending_leave: bool,
     /// True if the server has read all that the client has sent so far.
-    is_drained: bool,
+    has_read_all: bool,
 }
 
 impl<'a> Exchange<'a> {
@@ -124,16 +125,16 @@ impl<'a> Exchange<'a> {
             queries: FuturesUnordered::new(),
             refused: None,
             end: None,
-            requests: 0,
-            outcomes: 0,
+            requests_read: 0,
+            outcomes_written: 0,
             ticks: Ticks::new(silence.for_heartbeats().map_or(read_timeout, |it| it.min(read_timeout))),
-            for_requests: Wait::default(),
-            for_service: Wait::default(),
-            for_socket: Wait::default(),
+            wait_for_client_send: Wait::default(),
+            wait_for_service: Wait::default(),
+            wait_for_client_read: Wait::default(),
             silence,
             since_heartbeat: Duration::ZERO,
-            is_leaving: false,
-            is_drained: false,
+            has_pending_leave: false,
+            has_read_all: false,
         }
     }
 
@@ -141,15 +142,15 @@ impl<'a> Exchange<'a> {
     /// the requests in flight are answered. An error from `advance` ends the connection at once.
     pub(super) fn poll(&mut self, context: &mut Context<'_>) -> Poll<End> {
         match self.advance(context) {
-            Ok(()) if self.is_waiting() => Poll::Pending,
+            Ok(()) if self.owes_outcomes() => Poll::Pending,
             Ok(()) => self.end.take().map_or(Poll::Pending, Poll::Ready),
             Err(end) => Poll::Ready(end),
         }
     }
 
-    /// If the connection has ended because its session has, this appends a frame that tells the client why.
-    /// Only version 2 of the protocol allows that. Without the frame, the client would have to connect again
-    /// to ask, perhaps with credentials (a ticket) that have expired.
+    /// Appends a frame that tells the client why its session has closed, if that is what has ended the
+    /// connection. Only version 2 of the protocol allows the frame here. Without it, the client would have to
+    /// connect again to ask, perhaps with credentials (a ticket) that have expired.
     pub(super) async fn tell_end_of_session(&mut self) {
         let Ok(calls) = &mut self.calls else { return };
         let speaks_version_2 = self.inbox.extension.is_some();
@@ -173,7 +174,7 @@ impl<'a> Exchange<'a> {
     }
 
     /// Whether any request will still be answered.
-    fn is_waiting(&self) -> bool {
+    fn owes_outcomes(&self) -> bool {
         let has_outcomes = self.calls.as_ref().is_ok_and(|calls| calls.has_outcomes());
         if has_outcomes || self.refused.is_some() {
             return true;
@@ -222,8 +223,8 @@ impl<'a> Exchange<'a> {
     /// Reads up to one batch of requests, and passes them to the service. Returns whether it has read any.
     /// Fails only if the client is gone.
     fn receive(&mut self, context: &mut Context<'_>) -> Result<bool, End> {
-        let requests_before = self.requests;
-        self.is_drained = false;
+        let requests_before = self.requests_read;
+        self.has_read_all = false;
         // The previous batch must be in the log before the next one is read.
         if self.end.is_some() || !self.admit(context) {
             return Ok(false);
@@ -240,16 +241,16 @@ impl<'a> Exchange<'a> {
             Err(end) => self.finish(end),
             Ok(()) => {}
         }
-        Ok(self.requests != requests_before)
+        Ok(self.requests_read != requests_before)
     }
 
     /// Passes on the client's request to close its session, if there is a new one.
     #[inline]
     fn leave_if_asked(&mut self) {
-        if !self.is_leaving {
+        if !self.has_pending_leave {
             return;
         }
-        self.is_leaving = false;
+        self.has_pending_leave = false;
         if let Ok(calls) = &self.calls {
             calls.leave();
         }
@@ -262,11 +263,11 @@ impl<'a> Exchange<'a> {
         while self.may_read(window) {
             if self.inbox.poll_frame(self.peer, self.socket, context)?.is_pending() {
                 // Either nothing more has arrived, or the rate limit holds back requests that have.
-                self.is_drained = !self.inbox.is_throttled();
+                self.has_read_all = !self.inbox.is_throttled();
                 break;
             }
-            // While the window is full, reading continues only so that a client with a session can show that
-            // it is alive. Stop at a message with calls or queries, which must wait for room.
+            // Despite a full window, `may_read` lets a client with a session show that it is alive. But
+            // `poll_frame` may just have received a message with calls or queries, which must wait for room.
             let is_window_full = self.unanswered >= window;
             if is_window_full && self.inbox.has_requests() {
                 break;
@@ -288,17 +289,17 @@ impl<'a> Exchange<'a> {
                     Ok(()) => self.unanswered += 1,
                     Err(failure) => self.refused = Some((number, failure)),
                 }
-                self.requests += 1;
+                self.requests_read += 1;
             }
             Some(Frame::Query { number, after, timeout_millis, name, body }) => {
                 let query = start_query(self.peer, name, body, after, timeout_millis);
                 // If `start_query` has refused the query, that error becomes the query's answer.
                 self.queries.push(Querying { number, answer: Box::pin(async move { query?.await }) });
-                self.requests += 1;
+                self.requests_read += 1;
             }
             Some(Frame::Leave) => {
-                self.is_leaving = true;
-                self.requests += 1;
+                self.has_pending_leave = true;
+                self.requests_read += 1;
             }
             Some(Frame::Cancel { number }) => self.cancel_query(number),
             // The client confirms the private messages that the service has sent to its session.
@@ -307,23 +308,26 @@ impl<'a> Exchange<'a> {
                     calls.acknowledge_messages(below);
                 }
             }
-            // `None` is an acknowledgement of replies, which the inbox has applied itself.
+            // `next_request` returns `None` for an acknowledgement of replies, which it applies itself.
             _ => {}
         }
         Ok(())
     }
 
-    /// Whether there is room for another frame. `window` is the number of calls that may be unanswered. The
-    /// client's `credit` limits only its unacknowledged calls. That isn't enough, because a client can
-    /// acknowledge replies that it hasn't read.
+    /// Whether there is room for another frame. `window` is the number of calls that may be unanswered.
+    ///
+    /// The window is needed in addition to `credit`, which limits only the unacknowledged calls. A client can
+    /// acknowledge replies without reading them, and those replies would pile up on the server.
     #[inline]
     fn may_read(&mut self, window: usize) -> bool {
         if self.unanswered >= window && !self.awaits_sign_of_life() {
             return false;
         }
         // With exactly `MAX_QUERIES` running, the client is within its limit, so its calls and cancellations
-        // are still read. `refused` holds only one call, so that call's error must be written first.
-        if self.queries.len() > MAX_QUERIES || self.refused.is_some() {
+        // are still read.
+        let has_too_many_queries = self.queries.len() > MAX_QUERIES;
+        // `refused` has room for one call, so its error must be written before another call can be refused.
+        if has_too_many_queries || self.refused.is_some() {
             return false;
         }
         let staged_bytes = self.calls.as_ref().map_or(0, |calls| calls.staged_bytes());
@@ -400,11 +404,11 @@ impl<'a> Exchange<'a> {
             while self.socket.has_room() && self.write_outcomes(context) {
                 has_written = true;
             }
-            // If the message still has room, the loop above ended because no outcome was left. Otherwise more
-            // outcomes may be waiting, so repeat if the flush makes room.
+            // If the outgoing message still has room, the loop above ended because no outcome was left.
+            // Otherwise more outcomes may be waiting, so repeat if the flush makes room.
             let has_written_all = self.socket.has_room();
-            let takes_more = self.flush(context)?;
-            if has_written_all || !takes_more {
+            let has_room_after_flush = self.flush(context)?;
+            if has_written_all || !has_room_after_flush {
                 return Ok(has_written);
             }
         }
@@ -457,7 +461,7 @@ impl<'a> Exchange<'a> {
         self.peer.app.counters.count_answers(OK, replies as u64);
         let outcomes = replies + usize::from(failed.is_some());
         self.unanswered -= outcomes;
-        self.outcomes += outcomes as u64;
+        self.outcomes_written += outcomes as u64;
         if let Some((number, error)) = failed {
             let failure = self.peer.failure(error);
             self.write_failure(RequestKind::Call, number, &failure);
@@ -505,10 +509,10 @@ impl<'a> Exchange<'a> {
         let is_due = self.silence.for_heartbeats().is_some_and(|silence| at_next_tick > silence / 3);
         if is_due && self.socket.backlog().is_none() {
             self.since_heartbeat = Duration::ZERO;
-            // The heartbeat carries the last processed sequence, which precedes all calls that the client
-            // sends from now on. After a reconnect, the client names it as `since`, so that the service can
-            // tell whether it may have applied and forgotten those calls. A token that may only query gets
-            // -1.
+            // The heartbeat carries the last processed sequence, or -1 if the token may only query. Calls
+            // that the client sends from now on get higher sequences. If the client must resend such a call
+            // after a reconnect, it puts this sequence into its hello, as `since`. The service can then tell
+            // whether it might have applied and forgotten the call.
             let sequence = self.calls.as_ref().map_or(-1, |calls| calls.processed());
             Frame::Heartbeat { sequence }.encode(self.socket.outgoing());
             return self.send(context).map(drop);
@@ -518,9 +522,9 @@ impl<'a> Exchange<'a> {
 
     /// Runs the checks that are due at each tick. An error ends the connection at once.
     fn check_progress(&mut self, tick: Duration) -> Result<(), End> {
-        let limit = self.client_timeout();
-        // An earlier large message has grown the receive buffer, and other requests wait for memory. That
-        // buffer never shrinks, so only ending the connection frees it.
+        let client_timeout = self.client_timeout();
+        // End the connection if an earlier large message has grown its receive buffer, and other requests
+        // wait for memory. That buffer never shrinks, so nothing else frees it.
         if self.end.is_none() && self.socket.hoards_memory() {
             self.finish(refuse(&self.peer.app, "other requests need the memory of this connection").into());
         }
@@ -528,9 +532,9 @@ impl<'a> Exchange<'a> {
         if let Some(allowed_silence) = self.silence.for_leadership() {
             leadership::confirm(self.peer, allowed_silence)?;
         }
-        self.check_client_reads(tick, limit)?;
+        self.check_client_reads(tick, client_timeout)?;
         self.check_service_replies(tick)?;
-        self.check_client_sends(tick, limit)
+        self.check_client_sends(tick, client_timeout)
     }
 
     /// Returns for how long the client may fail to read, or to send.
@@ -545,7 +549,7 @@ impl<'a> Exchange<'a> {
     /// Fails if the client has taken none of the waiting bytes for `limit`.
     fn check_client_reads(&mut self, tick: Duration, limit: Duration) -> Result<(), End> {
         // `backlog` is a counter that rises as the client takes bytes, or `None` if no bytes are waiting.
-        let stuck = self.for_socket.stuck(self.socket.backlog(), tick);
+        let stuck = self.wait_for_client_read.stuck(self.socket.backlog(), tick);
         if stuck >= limit { Err(End::Gone) } else { Ok(()) }
     }
 
@@ -553,8 +557,8 @@ impl<'a> Exchange<'a> {
     fn check_service_replies(&mut self, tick: Duration) -> Result<(), End> {
         // While bytes wait for the client, the delay may not be the service's fault.
         let awaits_service = self.unanswered > 0 && self.socket.backlog().is_none();
-        let progress = if awaits_service { Some(self.outcomes) } else { None };
-        if self.for_service.stuck(progress, tick) < SERVICE_TIMEOUT {
+        let progress = if awaits_service { Some(self.outcomes_written) } else { None };
+        if self.wait_for_service.stuck(progress, tick) < SERVICE_TIMEOUT {
             return Ok(());
         }
         // `busy` is set if the service hasn't even admitted the staged calls.
@@ -568,20 +572,20 @@ impl<'a> Exchange<'a> {
     fn check_client_sends(&mut self, tick: Duration, limit: Duration) -> Result<(), End> {
         let has_session = self.silence.of_client.is_some();
         let progress = if has_session { self.progress_in_bytes() } else { self.progress_in_requests() };
-        if self.for_requests.stuck(progress, tick) >= limit { Err(End::Idle) } else { Ok(()) }
+        if self.wait_for_client_send.stuck(progress, tick) >= limit { Err(End::Idle) } else { Ok(()) }
     }
 
     /// Returns the number of received bytes, which a client with a session must keep raising. Returns `None`,
     /// which resets the timeout, while the server is behind with reading them.
     fn progress_in_bytes(&self) -> Option<u64> {
-        if self.is_drained { Some(self.socket.received_bytes()) } else { None }
+        if self.has_read_all { Some(self.socket.received_bytes()) } else { None }
     }
 
     /// Returns the number of requests, which a client without a session must keep raising. Returns `None`,
     /// which resets the timeout, while the client waits for outcomes or for the rate limit.
     fn progress_in_requests(&self) -> Option<u64> {
-        let may_wait = self.is_waiting() || self.socket.backlog().is_some() || self.inbox.is_throttled();
-        if may_wait { None } else { Some(self.requests) }
+        let may_wait = self.owes_outcomes() || self.socket.backlog().is_some() || self.inbox.is_throttled();
+        if may_wait { None } else { Some(self.requests_read) }
     }
 }
 
