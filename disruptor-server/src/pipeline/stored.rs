@@ -75,7 +75,7 @@ pub(crate) fn write_definition(directory: &Path, definition: &api::Definition) -
         finish_earlier_write(&path)?;
     } else {
         files::replace_with_mode(&path, &new_bytes, DEFINITION_MODE)?;
-        old.keep_time_if_same(&path, &new_bytes)?;
+        old.keep_mtime_if_same_definition(&path, &new_bytes)?;
     }
     // The witness is an empty file that lets `check_definition_exists` notice a lost definition.
     files::add_witness(&path);
@@ -99,7 +99,7 @@ impl OldDefinition {
 
     /// Gives the new file at `path` the old file's modification time, if only the mode or the checksum is
     /// new. Backups take that time as the time of the definition's last change.
-    fn keep_time_if_same(&self, path: &Path, new_bytes: &[u8]) -> io::Result<()> {
+    fn keep_mtime_if_same_definition(&self, path: &Path, new_bytes: &[u8]) -> io::Result<()> {
         // `files::seal` writes the checksum as trailing whitespace.
         let is_same_definition = self.bytes.trim_ascii_end() == new_bytes.trim_ascii_end();
         if is_same_definition && let Some(metadata) = &self.metadata {
@@ -126,8 +126,7 @@ pub(super) fn keep_previous(directory: &Path, definition: &api::Definition) -> i
         return Ok(());
     }
     let sealed = files::seal(stages::to_stored(definition)?.as_bytes());
-    // The definition contains secrets.
-    files::replace_with_mode(&path, &sealed, 0o600)
+    files::replace_with_mode(&path, &sealed, DEFINITION_MODE)
 }
 
 /// Returns what [`keep_previous`] has stored, unless that is missing or unreadable.

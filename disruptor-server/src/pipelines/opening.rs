@@ -287,7 +287,8 @@ impl Pipelines {
     /// Tries again to open a failed pipeline, if it is local. The caller holds the change lock.
     fn retry_if_local(&self, name: &str) {
         let directory = self.directory.join(name);
-        // The cluster opens replicas itself. A pipeline whose definition is unreadable could be one too.
+        // The cluster opens replicas itself. If the definition is unreadable, the pipeline might be a
+        // replica, so leave it alone too.
         if read_definition(&directory).is_err() || is_replica(&directory) {
             return;
         }
@@ -321,9 +322,9 @@ impl Pipelines {
     /// Creates a pipeline that is defined in the configuration. If this fails, the server's startup code
     /// retries and reports the error.
     fn create_configured(&self, definition: Definition) -> Option<Arc<Hosted>> {
-        // `adopt` sets `definition.service` to the name of the service that owns the pipeline, if any. `None`
-        // says that there is no stored definition with an owner.
-        let definition = self.kinds().services.adopt(definition, None).ok()?;
+        // `adopt` sets `definition.service` to the name of the service that owns the pipeline, if any.
+        let stored_owner = None;
+        let definition = self.kinds().services.adopt(definition, stored_owner).ok()?;
         // A service has two pipelines: its log, which has the service's name, and its outputs. If this one
         // holds the outputs, open the log first, because the log determines their first sequence.
         if let Some(log) = &definition.service

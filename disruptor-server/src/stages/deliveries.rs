@@ -40,7 +40,7 @@ struct Target {
     waiting: Vec<Delivery>,
     /// The ids of the events that this target has got since `Deliveries::send` last succeeded for all
     /// targets.
-    ahead: Vec<String>,
+    delivered_ids: Vec<String>,
     /// The target's sequence of the first event since the stage's position was stored.
     first_unstored: Option<Sequence>,
     /// The target's sequence of the last delivered event.
@@ -105,7 +105,9 @@ impl Deliveries {
     /// Returns the target and the id of each event that was delivered since [`send`](Self::send) last
     /// succeeded for all targets. After a failure, these are the events that must not be sent again.
     pub(super) fn ahead(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.targets.iter().flat_map(|(name, target)| target.ahead.iter().map(move |id| (&**name, &**id)))
+        self.targets
+            .iter()
+            .flat_map(|(name, target)| target.delivered_ids.iter().map(move |id| (&**name, &**id)))
     }
 
     /// Gets an inlet, which is a handle for publishing, for each target that has pending events. If a target
@@ -141,7 +143,7 @@ impl Deliveries {
         }
         // Every target has its events, so there is no partial delivery to remember for a retry.
         for target in self.targets.values_mut() {
-            target.ahead.clear();
+            target.delivered_ids.clear();
         }
         self.size = 0;
         Ok(())
@@ -165,8 +167,8 @@ impl Deliveries {
 
     /// Records that the stage's position was stored.
     pub(super) fn stored(&mut self) {
-        // Only a store that follows a delivery sets the flag. Until it is set, `must_store` asks for a store
-        // right after any delivery, because the first events after a start may be resent ones.
+        // The first events after a start may be resent ones, so `must_store` asks for a store as soon as they
+        // are delivered. A store before any delivery doesn't cover these events, and so doesn't count.
         if self.has_unstored_deliveries() {
             self.has_stored_a_delivery = true;
         }
@@ -211,8 +213,8 @@ impl Target {
             }
             Err(error) => {
                 if error == InletError::Refused(PublishError::Closed) {
-                    // Forget this sequence of the target. The target may be recreated under the same name,
-                    // and its new sequences couldn't be compared with this one.
+                    // The target may be recreated under the same name. Its new sequences couldn't be compared
+                    // with `first_unstored`, which is a sequence of the closed target.
                     self.first_unstored = None;
                 }
                 let reason = format!("cannot publish to the pipeline `{name}`: {error}");
@@ -229,8 +231,8 @@ impl Target {
         self.first_unstored.get_or_insert(first_in_target);
         self.last_in_target = last_in_target;
         self.last_delivered_in_source = self.last_waiting_in_source;
-        // Remember the ids in `ahead`. If another target fails, the retry must not send these events here
-        // again.
-        self.ahead.extend(self.waiting.drain(..).map(|delivery| delivery.id));
+        // If another target fails, a `route` stage gets these ids from `Deliveries::ahead` and stores them,
+        // so that a restart doesn't send the events here again.
+        self.delivered_ids.extend(self.waiting.drain(..).map(|delivery| delivery.id));
     }
 }

@@ -209,7 +209,8 @@ impl Reader {
         loop {
             // Read until there is an event to decide on.
             while !self.is_undecided {
-                if self.is_slice_over() {
+                let is_slice_over = self.count_and_check_slice();
+                if is_slice_over {
                     return Ok(Found::Interrupted);
                 }
                 let Some(event) = self.consumer.try_next()? else { return Ok(Found::Nothing) };
@@ -245,9 +246,9 @@ impl Reader {
         }
     }
 
-    /// Counts an event, and returns whether the reader must yield. The next call then begins a new time
-    /// slice.
-    fn is_slice_over(&mut self) -> bool {
+    /// Counts an event, and returns whether the time slice is over, so that the reader must yield. The next
+    /// call then begins a new slice.
+    fn count_and_check_slice(&mut self) -> bool {
         let Slice { began, events } =
             self.slice.get_or_insert_with(|| Slice { began: Instant::now(), events: 0 });
         *events += 1;

@@ -46,38 +46,37 @@ impl Watch {
         self.adopt_manifest(log, ports, next)
     }
 
-    /// Fails with `Replan` if the stored decisions have changed so that the run can't go on. A new skip must
-    /// end the run at once. Otherwise this replica could apply the skipped call, if its build doesn't fail at
-    /// that call.
+    /// Fails with `Replan` if the stored decisions have changed so that the run can't go on.
     fn check_decisions(&mut self, log: &Stream) -> Result<(), RunError> {
+        // `skips_version` is the version of the whole note, so it changes with any decision.
         let version = Some(log.note_version(decisions::NOTE));
         if version == self.skips_version {
             return Ok(());
         }
         self.skips_version = version;
         let decisions = Decisions::load(log)?;
-        if self.fits(&decisions) { Ok(()) } else { Err(RunError::Replan) }
+        if self.can_go_on_under(&decisions) { Ok(()) } else { Err(RunError::Replan) }
     }
 
     /// Adopts a newly stored manifest, or fails with `Replan` if the run can't go on under it. `next` is the
     /// first entry that the run hasn't read. A manifest reaches a standby before the entries to which it
-    /// applies.
+    /// applies, so the standby can switch in time.
     fn adopt_manifest(&mut self, log: &Stream, ports: &Ports, next: Sequence) -> Result<(), RunError> {
         let version = log.note_version(manifest::NOTE);
         if version == self.note_version {
             return Ok(());
         }
         self.note_version = version;
-        let Some(stored) = Manifest::load(log)? else { return Ok(()) };
-        if stored == self.stored {
+        let Some(new_manifest) = Manifest::load(log)? else { return Ok(()) };
+        if new_manifest == self.stored {
             return Ok(());
         }
         // The run can go on only if the new manifest keeps the rules for the entries that were read so far,
         // and if the stages would run the same under it.
-        if !self.has_same_rules_below(&stored, next) || !self.planned.runs_like(&stored) {
+        if !self.has_same_rules_below(&new_manifest, next) || !self.planned.runs_like(&new_manifest) {
             return Err(RunError::Replan);
         }
-        self.switch_to(stored, ports);
+        self.switch_to(new_manifest, ports);
         Ok(())
     }
 
@@ -98,16 +97,17 @@ impl Watch {
         self.stored = stored;
     }
 
-    /// Returns true if the run may go on under these decisions, which are the log's current ones.
-    fn fits(&self, decisions: &Decisions) -> bool {
+    /// Whether the run can go on under these decisions, which are the log's current ones.
+    fn can_go_on_under(&self, decisions: &Decisions) -> bool {
         // The last skip isn't known to be replicated yet, so it may still be undone.
         if decisions.is_tentative {
             return false;
         }
-        // The skips must be exactly those with which the run has started. A decision may also have gone,
-        // because a new leader undoes what a former one hasn't replicated. So check too that the accepted
-        // divergence is still accepted.
+        // A new skip must end the run at once. If this build doesn't fail at the skipped call, the run could
+        // otherwise apply that call.
         let has_same_skips = decisions.skips == self.skips;
+        // A skip or an acceptance can also disappear, because a new leader undoes the decisions that a former
+        // leader hasn't replicated.
         let still_accepts_divergence = decisions.accepted_below >= self.accepted_below;
         has_same_skips && still_accepts_divergence
     }
@@ -116,18 +116,20 @@ impl Watch {
     /// stateful stage, a reshard or a similar change must take effect at `end`, and the plan may have another
     /// sequence for it.
     pub(crate) fn is_premature(&self, end: Sequence) -> bool {
-        self.has_unplaced_change(end) || self.has_changes_for_other_end(end)
+        self.has_change_after(end) || self.has_changes_for_other_end(end)
     }
 
     /// Whether the plan has a change that takes effect only after `end`, the end of the log.
-    fn has_unplaced_change(&self, end: Sequence) -> bool {
+    fn has_change_after(&self, end: Sequence) -> bool {
         // A standby doesn't know where the log ends, so it plans each change at `UNRECORDED`, the highest
-        // sequence. The changes checked here are the removal of a stage that sent messages (`messages_from`),
-        // a rebuild of the states, a new stateful stage (`first`), and a reshard.
+        // sequence.
         let plan = &self.planned;
-        if plan.messages_from == UNRECORDED || plan.rebuilt_at == UNRECORDED {
+        let removes_stage_that_sent_messages = plan.messages_from == UNRECORDED;
+        let rebuilds_states = plan.rebuilt_at == UNRECORDED;
+        if removes_stage_that_sent_messages || rebuilds_states {
             return true;
         }
+        // The other such changes are a new stateful stage, which begins at `first`, and a reshard.
         let mut stateful = plan.stages.iter().filter(|stage| !stage.is_effect);
         stateful.any(|stage| stage.first > end || stage.resharded_at > end)
     }
@@ -186,12 +188,13 @@ impl Watch {
 
     /// Whether the last leader ran a version other than `build`, or may have had other states than this run.
     fn may_differ_from_last_leader(&self, manifest: &Manifest, ports: &Ports, build: u32) -> bool {
-        // A build is identified by its version. Earlier releases don't record it in the manifest, but the
-        // last leader had at least the version of the log's latest entry.
+        // A build is identified by its version. Earlier releases don't record `manifest.build`, so also use
+        // the version of the log's latest entry: the last leader had at least that version.
         let version_of_log = ports.version.get();
         let last_build = i64::from(manifest.build).max(version_of_log);
-        // `shares_states` is false if this run began no later than the last upgrade, up to which the
-        // replicas' states may differ.
-        last_build != i64::from(build) || !manifest.shares_states(self.first)
+        let is_other_build = last_build != i64::from(build);
+        // The replicas' states may differ up to the last upgrade. This run is sure to share the last leader's
+        // states only if its first entry came after that upgrade.
+        is_other_build || !manifest.shares_states(self.first)
     }
 }

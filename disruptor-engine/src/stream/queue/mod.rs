@@ -221,6 +221,7 @@ impl Queue {
             return Err(Refusal::Closed);
         }
         let free_slots = self.capacity - (inner.next - inner.released);
+        // Lingering events may exceed the slots, as long as their bytes fit.
         if free_slots < events as Sequence && !self.fits_by_size(&inner, events) {
             // Only a sync makes room, so start it now, even if a linger or a cork was delaying it.
             self.wake(inner);
@@ -408,6 +409,8 @@ impl Queue {
             // A cork still holds the events back. Events never linger in a stream with a write-ahead log.
             return inner.register_taker(taker);
         }
+        // Unlike `swap_waiting`, this needn't set `lingers_until` or `taken_bytes`, which matter only for
+        // lingering events.
         std::mem::swap(&mut inner.waiting, empty);
         // After the swap, `empty` has the taken events.
         let taken = empty;

@@ -115,11 +115,13 @@ fn identify_ticket(policy: &Policy, ticket: &str, tickets: Tickets<'_>) -> Resul
     if names_user(ticket) {
         return identify_user(policy, ticket, tickets.of_users);
     }
+    // `tickets.plain` is what a ticket without a user must be signed for, if the route takes such a ticket.
     let Some(purpose) = tickets.plain else {
         let detail = "a ticket allows only reading events, or connecting to a service";
         return Err(unauthorized(detail, SEND_TOKEN));
     };
     let help = "create a new ticket, and reconnect with `last_event_id`";
+    // A server without tokens never gets here: see `needs_check`.
     verify(policy, ticket, &policy.grants, purpose, help)
 }
 

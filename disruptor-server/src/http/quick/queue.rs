@@ -42,7 +42,7 @@ impl Logged {
 pub(super) struct Queue<'a> {
     requests: VecDeque<Entry<'a>>,
     bytes: usize,
-    logged: &'a Logged,
+    is_newest_logged: &'a Logged,
     /// Without this reservation, one request runs at a time.
     memory: Option<Reservation>,
 }
@@ -67,7 +67,7 @@ impl Entry<'_> {
 
 impl<'a> Queue<'a> {
     pub(super) fn new(logged: &'a Logged) -> Self {
-        Self { requests: VecDeque::new(), bytes: 0, logged, memory: None }
+        Self { requests: VecDeque::new(), bytes: 0, is_newest_logged: logged, memory: None }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -88,12 +88,12 @@ impl<'a> Queue<'a> {
     /// response, or if there is no request.
     fn poll_newest(&mut self, context: &mut Context<'_>) -> bool {
         let Some(newest) = self.requests.back_mut() else { return true };
-        if self.logged.get() {
+        if self.is_newest_logged.get() {
             return true;
         }
         let has_response = newest.poll(context);
-        // The poll can log the request without finishing it.
-        has_response || self.logged.get()
+        // The request's future sets the flag while it is polled, and may then still wait for its sync.
+        has_response || self.is_newest_logged.get()
     }
 
     /// Whether several requests may be in flight at once. Tries to reserve the memory for that, unless it is
@@ -115,7 +115,7 @@ impl<'a> Queue<'a> {
     /// Adds a request whose size is `bytes`. `is_logged` says that it is in the log already. Otherwise it
     /// starts when the next [`poll_turn`](Self::poll_turn) polls its future.
     pub(super) fn push(&mut self, future: BoxFuture<'a, Answer>, bytes: usize, is_logged: bool) {
-        self.logged.set(is_logged);
+        self.is_newest_logged.set(is_logged);
         self.bytes += bytes;
         self.requests.push_back(Entry { future: Some(future), response: None, bytes });
     }

@@ -102,8 +102,9 @@ impl Handler for Serial {
             Content::Event(sequence, headers) => (Events::only(sequence), headers),
             Content::Lines(headers) => (headers.events, headers.finish()),
         };
-        // The supervisor counts one attempt for each failed call of `finish`. If the last call sent these
-        // events twice, this call fails without sending, so that both requests are counted.
+        // The supervisor counts one attempt for each failed call of `finish`, but one call can make two
+        // failed requests (see `send_body`). The retry of the same events then fails without sending, so that
+        // the second request is counted too.
         if let Some(uncounted) = self.uncounted.take()
             && uncounted.events == events
         {

@@ -318,6 +318,7 @@ impl Link {
             Up::Position { effect, next, follow_ups } => advance_effect(ports, effect, next, follow_ups),
             Up::EffectError { effect, failure } => *lock(&ports.effects[effect].error) = Some(failure),
             Up::StateChunk { worker } => states.entry(worker).or_default().extend_from_slice(payload),
+            // A worker has sent all chunks of its state for a snapshot, or couldn't encode the state.
             Up::State { worker, pause, error } => {
                 let bytes = states.remove(&worker).unwrap_or_default();
                 // The snapshot's thread calls this closure to get the encoded state. The stage process has
@@ -325,6 +326,7 @@ impl Link {
                 let frozen = Box::new(|| error.map_or(Ok(bytes), Err));
                 ports.contribute(Part::State(FrozenState { worker, frozen, pause }));
             }
+            // The effect's part of a snapshot, which says that it has seen every call before the snapshot.
             Up::Effect { effect, is_in_batch } => ports.contribute(Part::Effect { effect, is_in_batch }),
             Up::Answer { id, outcome } => {
                 let complete = lock(&self.queries).as_mut().and_then(|queries| queries.open.remove(&id));

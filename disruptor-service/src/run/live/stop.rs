@@ -80,7 +80,7 @@ impl<D: Declaration> Run<D> {
             return;
         }
         self.wait_for_follow_ups(&gate, &ports, deadline);
-        self.write_deliveries(&gate, &ports, deadline);
+        self.log_channel_deliveries(&gate, &ports, deadline);
         self.write_snapshot_and_hashes(&ports, deadline);
     }
 
@@ -119,7 +119,7 @@ impl<D: Declaration> Run<D> {
 
     /// Logs how many messages the receivers of this service's channels have confirmed, and waits until those
     /// entries are handled.
-    fn write_deliveries(&mut self, gate: &Gate<D::Reply>, ports: &Ports, deadline: Option<Instant>) {
+    fn log_channel_deliveries(&mut self, gate: &Gate<D::Reply>, ports: &Ports, deadline: Option<Instant>) {
         // A channel's messages stay in the outbox until their delivery is logged. The next start may run
         // another build, which must not find delivered messages there: that build may lack their target, or
         // give the service another name.
@@ -129,6 +129,7 @@ impl<D: Declaration> Run<D> {
 
     /// Takes the run's last snapshot, and has the collector log its remaining hashes.
     fn write_snapshot_and_hashes(&mut self, ports: &Ports, deadline: Option<Instant>) {
+        // This only sets a flag for the collector. `wait_for_hashes` makes the collector run.
         self.ask_for_new_hashes(ports);
         // An earlier snapshot may still be computing its states by replaying the log. The wait for that
         // replay doesn't count against the deadline, so the deadline moves by as much.

@@ -251,9 +251,9 @@ impl Group {
     /// Records a command in `wishes`, where the leader's or the follower's loop finds it. `None` means that
     /// the application has dropped its handle, which stops the replica at once.
     fn handle_command(&mut self, command: Option<Command>) {
-        let until = |limit: Duration| Some(Instant::now() + limit.min(MAX_WISH_TIME));
+        let deadline_in = |limit: Duration| Some(Instant::now() + limit.min(MAX_WISH_TIME));
         match command {
-            Some(Command::Promote(limit)) => self.wishes.promote = until(limit),
+            Some(Command::Promote(limit)) => self.wishes.promote = deadline_in(limit),
             // The request has expired while it was queued.
             Some(Command::Resolve(asked_at)) if asked_at.elapsed() >= RESOLVE_TIMEOUT => {}
             Some(Command::Resolve(asked_at)) => {
@@ -263,13 +263,14 @@ impl Group {
                 self.site.let_give_up();
             }
             Some(Command::Scrub) => self.wishes.scrub = true,
-            Some(Command::Leave(limit)) => self.wishes.leave = until(limit),
-            Some(Command::Stop(limit)) => self.wishes.stop = until(limit),
+            Some(Command::Leave(limit)) => self.wishes.leave = deadline_in(limit),
+            Some(Command::Stop(limit)) => self.wishes.stop = deadline_in(limit),
             Some(Command::Restart(limit)) => {
-                self.wishes.stop = until(limit);
+                self.wishes.stop = deadline_in(limit);
+                // If this replica leads, it asks the others to wait for its return.
                 self.wishes.returns = true;
             }
-            None => self.wishes.stop = until(Duration::ZERO),
+            None => self.wishes.stop = deadline_in(Duration::ZERO),
         }
     }
 }
