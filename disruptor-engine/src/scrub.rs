@@ -42,7 +42,7 @@ pub struct Scrub {
     parts: Vec<Part>,
     events: Option<Events>,
     /// How often damage had been reported when the pass began.
-    reports: u64,
+    reports_at_start: u64,
 }
 
 #[derive(Debug)]
@@ -94,16 +94,16 @@ impl Scrub {
         // Parts are taken from the end, so the consumers' files are read first, and the events last.
         let mut parts = vec![Part::Events, Part::DeadLetters, Part::Timers];
         parts.extend(core.consumers.all().iter().map(|named| Part::Consumer(named.name.clone())));
-        Self { core: Arc::downgrade(core), parts, events: None, reports: core.findings().reports() }
+        Self { core: Arc::downgrade(core), parts, events: None, reports_at_start: core.findings().reports() }
     }
 
     /// Continues a pass whose stream has been closed and opened again.
     pub fn resume(&mut self, stream: &Stream) {
         self.core = Arc::downgrade(stream.core());
         // A clean pass clears the known damage only if the stream's count of damage reports still equals
-        // `reports`. The reopened stream counts from 0. Use 0 and not its current count, because a report
-        // since the reopening may be about a part that this pass has already read.
-        self.reports = 0;
+        // `reports_at_start`. The reopened stream counts from 0. Use 0 and not its current count, because a
+        // report since the reopening may be about a part that this pass has already read.
+        self.reports_at_start = 0;
         // The reader belongs to the old journal. The next step opens a new one at the same event.
         if let Some(events) = &mut self.events {
             events.follow = None;
@@ -134,13 +134,13 @@ impl Scrub {
         match stepped {
             // The pass goes on.
             Ok(Some(_)) => {}
-            // The pass is complete and has found nothing, so `conclude` clears the known damage, unless there
-            // was a new report meanwhile. One kind of damage is still reported: a consumer's file of which
-            // one copy was unreadable when the stream opened.
-            Ok(None) => core.findings().conclude(self.reports, core.consumers.torn_file()),
+            // The pass is complete, and no step has failed. But no step fails for a consumer's file that was
+            // torn when the stream opened, so report such a file now. If there is none, `conclude` clears the
+            // known damage, unless there was a new report meanwhile.
+            Ok(None) => core.findings().conclude(self.reports_at_start, core.consumers.torn_file()),
             Err(error) => {
                 if let Some(damage) = error.damage() {
-                    core.findings().conclude(self.reports, Some(damage));
+                    core.findings().conclude(self.reports_at_start, Some(damage));
                 }
             }
         }
@@ -177,7 +177,8 @@ impl Scrub {
         Ok(scrubbed.bytes)
     }
 
-    /// Reads the next events of this stream. The first call decides which events the pass covers.
+    /// Reads the next events of `core`, which is the scrubbed stream or the stream of its dead letters. The
+    /// first call for each decides which events the pass covers.
     fn read_events(&mut self, core: &StreamCore) -> Result<Scrubbed, Error> {
         let tail = core.tail();
         let events = match &mut self.events {

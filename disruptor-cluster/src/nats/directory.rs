@@ -53,7 +53,7 @@ impl Node {
 
     /// Removes the journal and the timers of a blank replica, so that it can begin again at another sequence.
     fn clear(&self) -> std::io::Result<()> {
-        // An earlier attempt to join may have brought timers that have fired since, so remove the timers.
+        // Even a blank replica can have timers, from an earlier attempt to join. They may have fired since.
         let timers = self.directory.join("timers");
         // The witness is a file that shows that `timers` was written. If it stayed, `timers` would count as
         // lost.

@@ -25,11 +25,12 @@ pub(crate) fn replicate(
 ) -> Result<Replication, Error> {
     let runtime = nats.runtime().clone();
     // The thread sets `renewed` whenever it renews its status. If the thread is blocked for `lifetime`, the
-    // handle treats that status as stale. `StatusLease` holds both values, and isn't the leader's lease.
+    // handle treats that status as stale.
     let renewed = Arc::new(Mutex::new(Instant::now()));
-    let lifetime = MIN_STATUS_LIFETIME.max(nats.settings().lease * 3);
-    let lease = StatusLease { renewed: Arc::clone(&renewed), lifetime };
-    let (replication, commands, status_publisher) = Replication::new(runtime.clone(), Some(lease));
+    let leader_lease = nats.settings().lease;
+    let lifetime = MIN_STATUS_LIFETIME.max(leader_lease * 3);
+    let status_lease = StatusLease { renewed: Arc::clone(&renewed), lifetime };
+    let (replication, commands, status_publisher) = Replication::new(runtime.clone(), Some(status_lease));
     let thread = std::thread::Builder::new().name(format!("replicate-{}", replica.name));
     let node = Node::new(nats, replica, host, commands, status_publisher, renewed);
     let run = move || {

@@ -175,11 +175,11 @@ impl ConsumerFiles {
         if record::lacks_record(position) { Some(Flaw::Torn(directory.join(POSITION))) } else { None }
     }
 
-    /// `position` is the contents of the position's file, which also names the last event before the position
-    /// that has an outcome. If there is such an event, this checks that the file `outcomes` exists, and is
-    /// readable up to that event. Later records aren't checked, because a crash may have torn them.
-    fn find_flaw_in_outcomes(&self, directory: &Path, position: &[u8]) -> Option<Flaw> {
-        let last_outcome = record::last_outcome(position)?;
+    /// Checks that the file `outcomes` exists, and is readable as far as the position relies on it. Later
+    /// records aren't checked, because a crash may have torn them.
+    fn find_flaw_in_outcomes(&self, directory: &Path, position_file: &[u8]) -> Option<Flaw> {
+        // The position is stored with the sequence of the last outcome before it, if there is one.
+        let last_outcome = record::last_outcome(position_file)?;
         let reason = match self.get(OUTCOMES) {
             None => "is missing",
             Some(records) if outcome::has_lost(records, last_outcome) => "is damaged",

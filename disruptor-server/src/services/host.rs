@@ -78,8 +78,8 @@ pub(crate) struct LogAccess {
 }
 
 impl Streams {
-    /// Returns the log and the outputs while the service is attached to them.
-    fn both(&self) -> Option<(&Stream, &Stream)> {
+    /// Returns the log and the outputs if both are open and the log is usable.
+    fn both_if_usable(&self) -> Option<(&Stream, &Stream)> {
         match (&self.log, &self.outputs, self.log_state) {
             (Some(log), Some(outputs), LogState::Usable) => Some((log, outputs)),
             _ => None,
@@ -113,7 +113,7 @@ impl ServiceHost {
 
     /// Adjusts the options of the outputs stream, and chooses its first sequence in case it is new.
     pub(crate) fn outputs_options(&self, options: Options) -> Options {
-        // This option is meant for streams whose syncs no caller waits for, and replies don't wait for the
+        // `fallocate_in_bulk` suits a stream if no caller waits for its syncs. Replies don't wait for the
         // outputs.
         let options = options.fallocate_in_bulk();
         // In a cluster, the leader decides on retention, so that all servers keep the same outputs.
@@ -124,9 +124,9 @@ impl ServiceHost {
         }
     }
 
-    /// Returns the sequence at which a new outputs stream begins: the one that the cluster has set with
-    /// `set_first_output`, or else one from the log's snapshot. In the second case, it returns `None` if the
-    /// log isn't open, or if the outputs stream exists already.
+    /// Returns the sequence at which a new outputs stream begins. The cluster can choose it, with
+    /// `set_first_output`. Otherwise it comes from the log's snapshot, or is `None` if the log isn't open or
+    /// the outputs stream exists already.
     fn choose_first_output(&self) -> Option<Sequence> {
         let chosen_by_cluster = lock(&self.streams).first_output;
         if chosen_by_cluster.is_some() {
@@ -189,8 +189,8 @@ impl ServiceHost {
         // because the cluster may have another log under the same name.
         self.replica.set_unconverted(self.replica.needs_replication() && is_local);
         if let Some(isolation) = isolation {
-            // The service reports each run of a handler to this, so that the server can tell which input has
-            // crashed the process.
+            // The service reports each run of a handler to `isolation`, so that the server can tell which
+            // input has crashed the process.
             self.backend.isolate(isolation);
         }
         streams.log_state = if is_local { LogState::Usable } else { LogState::Restoring };
@@ -198,11 +198,11 @@ impl ServiceHost {
 
     /// Starts the service if it has both streams, and its log is usable.
     fn attach(&self, streams: &Streams) {
-        let Some((journal, outputs)) = streams.both() else { return };
+        let Some((log_stream, outputs)) = streams.both_if_usable() else { return };
         if streams.leads {
             self.backend.lead();
         }
-        if let Err(error) = self.backend.attach(journal.clone(), outputs.clone()) {
+        if let Err(error) = self.backend.attach(log_stream.clone(), outputs.clone()) {
             log(format_args!("service `{}` can't start: {error}", self.name));
         }
     }
@@ -217,7 +217,7 @@ impl ServiceHost {
     pub(crate) fn advance_log(&self, from: LogState, to: LogState) {
         let mut streams = lock(&self.streams);
         if streams.log_state == from {
-            if streams.both().is_some() {
+            if streams.both_if_usable().is_some() {
                 self.backend.detach();
             }
             streams.log_state = to;
@@ -270,7 +270,7 @@ impl Link {
         }
         streams.leads = true;
         // A service that isn't running yet gets the lead from `attach`.
-        if streams.both().is_some() {
+        if streams.both_if_usable().is_some() {
             self.host.backend.lead();
         }
     }
@@ -283,9 +283,10 @@ impl Link {
         if self.is_released.swap(true, Ordering::Relaxed) {
             return;
         }
-        // In a cluster, the stages of the outputs may not run here until the cluster allows that again.
+        // Forbid the stages of the outputs to run here, until the cluster allows them again. A server without
+        // a cluster ignores this flag.
         self.host.replica.set_runs_stages(false);
-        if streams.both().is_some() {
+        if streams.both_if_usable().is_some() {
             self.host.backend.detach();
         }
         if self.is_log {

@@ -90,9 +90,9 @@ pub(super) fn delivery_id(source: &str, event: &Event<'_>) -> String {
     let Some(id) = id_from_routing else {
         return format!("{source}/{}/{time:x}", event.sequence);
     };
-    // This event was itself routed to this pipeline, so it has kept its original time, which other events of
-    // its batch may share. If this pipeline is recreated, one of those could arrive with this sequence and
-    // this time. A hash of the event's id tells them apart.
+    // The time isn't enough for an event that was routed here from another pipeline. Such an event keeps its
+    // original time, which it may share with others of its batch. If this pipeline is recreated, one of the
+    // others could arrive at the same sequence. A hash of the event's id tells the two apart.
     let digest = u64::from_be_bytes(*Sha256::digest(id).first_chunk().expect("it has 32 bytes"));
     format!("{source}/{}/{time:x}/{digest:x}", event.sequence)
 }

@@ -68,10 +68,11 @@ pub fn wired<T>(steps: T) -> Result<T, Failure> {
     Ok(steps)
 }
 
-/// Returns the cores of the launched threads, given the `list` of cores for the declared threads.
+/// Returns the CPU cores for the threads that a service launches.
 ///
-/// A service may split a declared thread into several launched threads, which share its core. For each
-/// launched thread, `threads` has the index of the stage at which its declared thread begins.
+/// `list` has the cores for the threads in the declaration. A service may split such a declared thread into
+/// several launched threads, which share its core. `threads` has one element for each launched thread. The
+/// element identifies the declared thread, by the index of that thread's first stage.
 ///
 /// For example, two declared threads without shards begin at the stages 0 and 2, and `list` is `[4, 5]`. If
 /// the first thread is split, `threads` may be `[0, 2, 0]`, which gives `[4, 5, 4]`.

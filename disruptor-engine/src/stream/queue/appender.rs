@@ -91,11 +91,10 @@ impl<'a> Appender<'a> {
 /// first of these events was appended at `since`.
 #[inline]
 fn schedule_sync(queue: &Queue, mut inner: MutexGuard<'_, Inner>, since: Instant, linger: Duration) {
-    // If many events are waiting, start the sync now, even if a publisher wants to delay it. A second batch
-    // means that the first is full, or that a large buffer was added. `wake` tells the journal's thread to
-    // take the events at once.
+    // A second batch means that the first is full, or that a large buffer was added.
     let has_several_batches = inner.waiting.batches.len() > 1;
     if queue.is_half_full(&inner) || has_several_batches {
+        // Many events are waiting, so start the sync now, even if a publisher wants to delay it.
         queue.wake(inner);
         return;
     }
@@ -108,9 +107,9 @@ fn schedule_sync(queue: &Queue, mut inner: MutexGuard<'_, Inner>, since: Instant
         }
         return;
     }
-    // A thread that serves many publishers can put their events into one sync, by publishing inside the
-    // function `corked`. The sync then starts when a guard called `Cork` is dropped. `holds_back` returns
-    // whether that applies here, and creates the guard if the queue has none.
+    // Start the sync now, unless a `Cork` delays it. A `Cork` is a guard that starts the sync when it is
+    // dropped. A thread that serves many publishers gets one by publishing inside `cork::corked`, so that
+    // their events share a sync. `holds_back` creates the guard if the queue has none yet.
     let waits_for_cork = cork::holds_back(&mut inner.has_cork, || queue.this.upgrade());
     if !waits_for_cork {
         queue.wake(inner);

@@ -116,16 +116,15 @@ impl Scanner {
         rules: &Rules<'_>,
     ) -> Result<Option<Scan>, String> {
         let Some(scan) = self.scan_once(before.clone(), held, rules)? else { return Ok(None) };
-        // Each of the next two steps may repeat the scan. A repeated scan starts from `before` again, plus
-        // the archives that the first step adds to `known`.
-        let mut known = before.clone();
-        let Some(scan) = self.include_new_archives(scan, &mut known, held, rules)? else { return Ok(None) };
-        let Some(mut scan) = self.include_moved_files(scan, &known, held, rules)? else { return Ok(None) };
-        // The search for archives has noted in `known` which directories are archives, and which are
-        // `foreign`, that is, belong to other programs. `has_changed` makes the caller store both.
-        // `scan.known` has any new archives already, because they made the scan repeat.
-        scan.matches.has_changed |= known.foreign != before.foreign || known.archives != before.archives;
-        scan.known.foreign = known.foreign;
+        // Each of the next two steps may repeat the scan, starting from `base`. That is `before`, plus the
+        // directories that the first step finds: archives, and the `foreign` ones of other programs.
+        let mut base = before.clone();
+        let Some(scan) = self.include_new_archives(scan, &mut base, held, rules)? else { return Ok(None) };
+        let Some(mut scan) = self.include_moved_files(scan, &base, held, rules)? else { return Ok(None) };
+        // Make the caller store these directories.
+        scan.matches.has_changed |= base.foreign != before.foreign || base.archives != before.archives;
+        // Copy only `foreign`. `scan.known` has any new archives already, because they made the scan repeat.
+        scan.known.foreign = base.foreign;
         Ok(Some(scan))
     }
 
@@ -224,8 +223,9 @@ impl Scanner {
     fn report_read_errors(&self, scan: &mut Scan, rules: &Rules<'_>) {
         for (index, error) in scan.matches.errors.drain(..) {
             let entry = &scan.entries[index];
-            // An input that waits for more data scans again, so it can put the report off.
-            if rules.waits && self.may_be_unfinished_archive(entry) {
+            // A compressed file that looks damaged may only be unfinished. An input that waits for more data
+            // will scan again, so it leaves the report to a later scan.
+            if rules.waits && self.may_be_partly_compressed(entry) {
                 continue;
             }
             let reason = error.to_string();
@@ -235,7 +235,7 @@ impl Scanner {
 
     /// Whether this is a compressed file that looks damaged, but has only just appeared or changed. Its
     /// writer may not have finished, so the damage isn't reported yet.
-    fn may_be_unfinished_archive(&self, entry: &Entry) -> bool {
+    fn may_be_partly_compressed(&self, entry: &Entry) -> bool {
         let is_new = self.seen.get(&entry.id).is_some_and(|seen| seen.since.elapsed() < SETTLE_TIME);
         is_new && entry.cache.is_damaged()
     }
@@ -272,7 +272,8 @@ impl Scanner {
     }
 
     /// Searches for further directories to which files of the input were rotated, and adds them to
-    /// `known.archives`. While no file is lost, it searches only once in each `SEARCH_INTERVAL`.
+    /// `known.archives`. It searches at once if a file is *lost*, which means that `scan` hasn't found the
+    /// file for certain. Otherwise it searches only once in each `SEARCH_INTERVAL`.
     fn find_archives(&mut self, known: &mut AllKnown, scan: &Scan, selector: &Selector) {
         let mut lost_files = scan.lost_files(&known.files);
         if lost_files.is_empty() && self.searched.is_some_and(|it| it.elapsed() < SEARCH_INTERVAL) {
@@ -292,8 +293,8 @@ impl Scanner {
             let is_recent = entry.version.modified > input_start;
             let found_count = mark_found(&mut lost_files, &entry, &archive.directory, input_start);
             if (is_obvious && is_recent) || found_count > 0 {
-                // The input skips an archive's unknown files that are older than `since`. That is this file's
-                // time, but never earlier than the input's start.
+                // The input skips an archive's unknown files that are older than `archive.since`. The search
+                // has set that to when `entry` was modified. Also skip the files that predate the input.
                 archive.since = archive.since.max(input_start);
                 add_archive(&mut known.archives, archive);
             }
@@ -323,19 +324,19 @@ fn announce(archives: &[Archive], selector: &Selector) -> Vec<String> {
 }
 
 /// Whether any of `entries` was truncated or overwritten during the matching. `relisted` is a later listing.
+/// This doesn't change `known`, which is `mut` only because `AllKnown::get` needs that.
 fn was_truncated(known: &mut AllKnown, entries: &[Entry], matches: &Matches, relisted: &[Entry]) -> bool {
     let versions_now: HashMap<_, _> = relisted.iter().map(|entry| (entry.id, entry.version)).collect();
     let was_written = |entry: &Entry| versions_now.get(&entry.id).is_some_and(|now| *now != entry.version);
 
-    // Both lists have pairs of an index into `entries` and a fingerprint that the entry must still start
-    // with. The first has each matched file's current fingerprint. The second has the earlier fingerprints by
-    // which the files were recognized.
-    let of_matched_files = matches.numbers.iter().enumerate().filter_map(|(index, &number)| {
+    // An entry must still start with its file's current fingerprint, and with any earlier fingerprint by
+    // which the matching has recognized it. Each fingerprint is paired with its index into `entries`.
+    let current_fingerprints = matches.numbers.iter().enumerate().filter_map(|(index, &number)| {
         let file = known.get(number?)?;
         Some((index, file.fingerprint?))
     });
-    let relied_on = matches.evidence.iter().copied();
-    for (index, fingerprint) in of_matched_files.chain(relied_on) {
+    let earlier_fingerprints = matches.evidence.iter().copied();
+    for (index, fingerprint) in current_fingerprints.chain(earlier_fingerprints) {
         let entry = &entries[index];
         if !was_written(entry) {
             continue;
@@ -397,7 +398,8 @@ impl Scan {
         }
         let ids: Vec<_> = missing.iter().map(|known| known.id).collect();
         let mut moved = selector.find_moved(&ids);
-        // A file isn't needed if nothing is left to read under its name, or if this scan has it already.
+        // Drop a file that this scan has already, or that has the name of a missing file with nothing left to
+        // read. `entry.name` is the current name, so a file with a new name is kept even if it is fully read.
         let is_finished = |entry: &Entry| missing.iter().any(|it| it.name == entry.name && it.is_read());
         let is_in_scan = |entry: &Entry| self.entries.iter().any(|it| it.id == entry.id);
         moved.retain(|entry| !is_finished(entry) && !is_in_scan(entry));

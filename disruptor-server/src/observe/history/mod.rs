@@ -43,7 +43,7 @@ pub(crate) struct History {
     /// The step of the last sample, or 0.
     now: u64,
     /// Whether there is an earlier sample to compare counters with.
-    has_looked: bool,
+    has_sampled: bool,
 }
 
 /// The points of a pipeline.
@@ -89,8 +89,8 @@ impl Track {
     /// has no data.
     fn put(&mut self, step: u64, point: Option<Point>) {
         self.hour.put(step, point, HOUR_POINTS);
-        // Step N of the daily series is complete at step `N * MERGED_POINTS` of the hourly one. Merge it
-        // unless the daily series already ends with it.
+        // Each daily point is merged from `MERGED_POINTS` hourly points. The last hourly point for the daily
+        // step N is at the hourly step `N * MERGED_POINTS`.
         let last_complete_day_step = step / MERGED_POINTS;
         let is_merged = last_complete_day_step == self.day.end();
         if !is_merged {
@@ -195,17 +195,16 @@ impl History {
         // A point stands for a whole step, so compute rates over at least that long. The first interval after
         // a start is shorter.
         let seconds = elapsed.as_secs_f64().max(STEP_SECONDS as f64);
-        let is_first_call = !self.has_looked;
-        self.has_looked = true;
+        let is_first_call = !self.has_sampled;
+        self.has_sampled = true;
         self.now = step;
         let names: BTreeSet<_> = samples.iter().map(|sample| &sample.status.name).collect();
         self.pipelines.retain(|name, _| names.contains(name));
         // A closed pipeline has no counters to read. It keeps its earlier points, and gets no new one.
         for sample in samples.iter().filter(|sample| !sample.is_closed) {
-            // This decides what a track's first sample means. A served pipeline that is new since the last
-            // call counts from zero, so all its events belong to this step. A pipeline that the embedding
-            // program runs, or any pipeline at the first call, may have run for a long time. Its first sample
-            // is only a baseline.
+            // A pipeline may have run for a long time before its first sample: at the first call, or if the
+            // embedding program runs it. That sample is then only a baseline for the next one. But a served
+            // pipeline that is new since the last call counts from zero, so all its events are in this step.
             let may_have_older_events = is_first_call || !sample.status.source.is_served();
             let sampling = Sampling { step, seconds, needs_baseline: may_have_older_events };
             let tracks = self.pipelines.entry(sample.status.name.clone()).or_default();

@@ -119,8 +119,10 @@ fn judge_signal(records: &mut Vec<Record>, fatal: Place, running: &[Place], now:
 }
 
 /// Returns a new record for a crash at `place`, and removes the stage's earlier record from `records`. The
-/// new record doesn't count this crash yet. It inherits the stage's total of signals, but the counts for the
-/// place only if the stage has crashed at that place last time too, and hasn't passed it since.
+/// new record doesn't count this crash yet, and the caller must add it to `records`.
+///
+/// The new record inherits the stage's total of signals. It also inherits `signals` and `kills` if the
+/// stage's last crash was at the same place, and the stage hasn't passed that place since.
 fn carry_over(records: &mut Vec<Record>, place: Place, now: u64) -> Record {
     let mut record =
         Record { place, verdict: Verdict::Suspect, signals: 0, kills: 0, stage_signals: 0, time: now };

@@ -95,8 +95,8 @@ impl Peer {
 
     /// Converts the error with which the service ends an open connection.
     fn interruption(&self, error: CallError) -> End {
-        // The service also returns `Recovering` when it has merely ended this connection. So unless it has an
-        // outage, tell the client to connect again, and not that the service is recovering.
+        // `Recovering` can also mean that the service works, and has only ended this connection. In that case
+        // there is no outage, and the client is told to connect again.
         if error == CallError::Recovering && self.service.outage().is_none() {
             let detail = "a failover, a recovery, the end of the session or a newer connection of this \
                           client has ended the connection";
@@ -158,11 +158,14 @@ pub(in crate::http) async fn connect(
     let service = service_of(&hosted)?;
     upgrade::check(&handshake, &headers)?;
     let Extension(on_upgrade) = on_upgrade.expect("a valid handshake can be upgraded");
+    // `account` counts against the pipeline and the client, and the socket's base memory only against the
+    // client.
     let account = app.memory.account(&pipeline).with_client(caller.address);
     let memory = app.memory.client(caller.address).try_reserve(Use::Connections, socket::BASE_BYTES);
     let memory = memory.ok_or_else(|| refuse(&app, "the server has no memory for another connection now"))?;
     // A client without the role `write` may still connect and query. Only its calls get this error.
     let may_call = access.require(Role::Write);
+    // This is the verified identity that handlers see. The parameter `caller` is only an IP address.
     let identity = access.caller();
     let max_request_bytes = max_request_bytes(&app, &pipeline, caller);
     let max_body_bytes = hosted.pipeline.stream().max_event_bytes().min(max_request_bytes);
@@ -212,6 +215,7 @@ async fn serve(peer: &Peer, socket: &mut Socket, may_call: Result<(), ApiError>)
     let mut exchange = Exchange::new(peer, socket, inbox, calls, credit, silence);
     let end = poll_fn(|context| exchange.poll(context)).await;
     if matches!(end, End::Failed(_)) {
+        // If the connection has failed because its session has closed, tell the client why.
         exchange.tell_end_of_session().await;
     }
     end
@@ -239,8 +243,8 @@ async fn accept_hello(
 /// Appends the welcome to the outgoing message. Returns the credit that it grants, which is how many calls
 /// may be unacknowledged.
 fn write_welcome(peer: &Peer, socket: &mut Socket, inbox: &Inbox, calls: &CallsOrForbidden) -> usize {
-    // `sequence` precedes all new calls of this connection in the log. The client needs it for a later hello,
-    // to say after which entry its unanswered calls can be.
+    // In the log, every new call of this connection comes after `sequence`. After a reconnect, the client
+    // uses that to tell the service where in the log its unanswered calls can be.
     let (credit, sequence) = match calls {
         Ok(calls) => (calls.credit(), calls.sequence()),
         // A client that may only query has no calls in the log, and -1 precedes every entry.
@@ -265,8 +269,8 @@ fn write_session_state(peer: &Peer, socket: &mut Socket, inbox: &Inbox, calls: &
     match calls.session() {
         SessionState::None => {}
         SessionState::Open(session, grace) => {
-            // `grace` is how long the session outlasts a lost connection. This derives the client's limit
-            // from it, and stores that limit in `silence`.
+            // `grace` is how long the session outlasts a lost connection. `allow_client` derives the client's
+            // limit from `grace`, and also stores the limit in `silence`.
             let allowed = silence.allow_client(grace, peer.app.settings().limits.pause.0);
             let silence_millis = u32::try_from(allowed.as_millis()).unwrap_or(u32::MAX);
             Frame::Session { session: session.into(), silence_millis }.encode(socket.outgoing());
