@@ -40,7 +40,7 @@ pub(super) struct Shared {
     /// A copy of the state's figures, for callers that must not wait for the disk.
     summary: Mutex<Summary>,
     saving: Mutex<Saving>,
-    saved: Condvar,
+    save_ended: Condvar,
 }
 
 #[derive(Debug, Default)]
@@ -238,7 +238,7 @@ impl Shared {
             state: Mutex::new(state),
             summary: Mutex::new(Summary { info, ..Summary::default() }),
             saving: Mutex::default(),
-            saved: Condvar::new(),
+            save_ended: Condvar::new(),
         };
         shared.summarize(&lock(&shared.state), None);
         shared
@@ -293,7 +293,8 @@ impl Shared {
         }
     }
 
-    /// Turns leased events into dead letters, each with its reason.
+    /// Turns leased events into dead letters, each with its reason. Without a `lease`, the caller is assumed
+    /// to be the worker that has the events.
     pub(super) fn fail(&self, lease: Option<u64>, events: &[(Sequence, String)]) -> Result<(), GroupError> {
         if events.is_empty() {
             return Ok(());
@@ -356,7 +357,7 @@ impl Shared {
         info
     }
 
-    /// Whether a pull may return an event or an error now.
+    /// Whether a pull might return an event or an error now, so that a worker shouldn't wait.
     pub(super) fn is_ready(&self) -> bool {
         let summary = lock(&self.summary);
         if summary.has_ready || summary.is_removed {
@@ -408,16 +409,17 @@ impl Shared {
         .await;
     }
 
-    /// Tries to replace a pull's lease with a [range lease](lease), whose number encodes the range of its
-    /// events. That number proves the delivery even if a crash makes the group forget it, so the events can
-    /// be delivered before the state is saved. Returns the new lease, or `None` if the caller must save the
-    /// state first.
+    /// Tries to replace a pull's lease with a [range lease](lease), so that the events can be delivered
+    /// before the state is saved. Returns the new lease, or `None` if the caller must save the state first.
+    ///
+    /// The number of a range lease encodes the range of its events. So it proves the delivery even after a
+    /// crash has made the group forget that delivery.
     pub(super) fn lease_range(&self, old_lease: u64, offers: &[Offer]) -> Option<u64> {
         let confirmed = lock(&self.saving).confirmed?;
         let events = plain_range(offers)?;
-        // A crash may set the group back to the state that the replicas have confirmed. That state accepts a
-        // range lease only if the lease is from the same run, and its events are at most
-        // `MAX_UNRECORDED_EVENTS` beyond that state's frontier.
+        // A crash may set the group back to the state that the replicas have confirmed. The group then
+        // accepts a range lease only if the lease is from the same run (see `SavedFrontier`), and its events
+        // are at most `MAX_UNRECORDED_EVENTS` beyond the confirmed frontier.
         let is_same_run = lease::run_of(old_lease) == confirmed.run;
         let is_near = events.end <= confirmed.frontier + MAX_UNRECORDED_EVENTS;
         if !is_same_run || !is_near {
@@ -479,7 +481,7 @@ impl Shared {
     fn begin_save(&self) -> bool {
         let wanted = lock(&self.summary).version;
         let must_wait = |saving: &mut Saving| saving.is_busy && saving.version < wanted;
-        let saving = self.saved.wait_while(lock(&self.saving), must_wait);
+        let saving = self.save_ended.wait_while(lock(&self.saving), must_wait);
         let mut saving = saving.unwrap_or_else(PoisonError::into_inner);
         if saving.version >= wanted {
             return false;
@@ -499,7 +501,7 @@ impl Shared {
         let is_position_due =
             saving.position.is_none_or(|(_, stored_at)| stored_at.elapsed() >= POSITION_INTERVAL);
         drop(saving);
-        self.saved.notify_all();
+        self.save_ended.notify_all();
         is_position_due
     }
 
@@ -546,7 +548,8 @@ impl Shared {
     /// Stores the group's position if it has changed, so that retention can remove the events before it.
     pub(super) fn store_position(&self) -> Result<(), Error> {
         let Some(position) = self.named.position() else { return Ok(()) };
-        // Record the position as stored in advance. A failure undoes that below.
+        // Note the position and the time already, although the position is stored only below. The time is
+        // renewed even for an unchanged position, so that `save` next calls this after `POSITION_INTERVAL`.
         let last_stored = lock(&self.saving).position.replace((position, Instant::now()));
         let is_unchanged = last_stored.is_some_and(|(stored, _)| stored == position);
         if is_unchanged {
@@ -576,6 +579,8 @@ impl Shared {
         }
         self.save()?;
         self.store_position()?;
+        // `last_change` is from before the refresh. If the refresh or a worker has changed the state since,
+        // `release_if_unchanged` keeps the buffers.
         let is_in_use = last_change.is_some_and(|time| time.elapsed() < RELEASE_TIMEOUT);
         if !is_in_use {
             self.release_if_unchanged(last_change);
@@ -597,7 +602,7 @@ impl Shared {
     /// Makes all handles fail from now on, and waits for a save that is in progress.
     pub(super) fn retire(&self) {
         lock(&self.summary).is_removed = true;
-        drop(self.saved.wait_while(lock(&self.saving), |saving| saving.is_busy));
+        drop(self.save_ended.wait_while(lock(&self.saving), |saving| saving.is_busy));
         // Waiting workers must wake up to see that the group is gone.
         self.core.signal.wake_readers();
     }

@@ -155,6 +155,7 @@ impl Index {
             None => (&self.buffer, self.blocks.iter().copied().find(|block| block.max_time >= time)),
         };
         Ok(block.map(|block| BlockStart {
+            // `number` counts events, not blocks: it is the offset of the block's first event in the run.
             first: run.first + Sequence::from(block.number),
             segment: run.segment,
             frame: block.frame,

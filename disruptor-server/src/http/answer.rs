@@ -41,10 +41,10 @@ where
     guard::move_ticket_to_header(&mut request);
     let mut amendments = Amendments::of(&request);
 
-    // Decide who responds: the guard with a rejection, the leader, or `route` if there is no detour.
     // `guard::check` stores the request's token in `access`, even if it rejects the request.
     let mut access = Access { grant: None };
     let checked = guard::check(app, client_to_admit, &request, started, &mut access);
+    // A detour keeps the request from `route`: it gets a response at once, or is forwarded to the leader.
     let detour = match checked {
         Err(failure) => Some(Detour::Respond(rejection(failure, request.uri().path()))),
         Ok(warnings) => {

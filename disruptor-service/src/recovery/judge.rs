@@ -31,14 +31,14 @@ pub(crate) fn judge(
     mut survey: Survey,
     leads: bool,
 ) -> Result<Plan, Failure> {
-    let chosen = take_snapshot(&mut survey, config)?;
-    // The new manifest starts as the stored one without its stages, which `replace_stages` fills in. Only a
-    // leader can rely on an empty log, because a standby may just not have received the entries yet.
+    let chosen = take_chosen_snapshot(&mut survey, config)?;
     let mut draft = Draft {
         config,
         survey: &survey,
         chosen: chosen.as_ref(),
+        // A standby can't rely on an empty log, because it may just not have received the entries yet.
         is_empty: leads && survey.log.end == 0,
+        // `replace_stages` fills in the stages.
         manifest: Manifest { stages: Vec::new(), ..survey.manifest.clone() },
         resharded: Vec::new(),
         rebuilds: config.ignores_snapshots,
@@ -172,7 +172,8 @@ impl Draft<'_> {
         let Some(chosen) = self.chosen else { return Ok(()) };
         if !stage.is_effect && must_reshard(stage, info, self.config, chosen, change.as_deref())? {
             self.resharded.push(info.name.to_owned());
-            // The new workers can't reproduce the results of the calls that the old workers handled.
+            // The old workers handled the calls before `resharded_at`, and a replay on the new workers can't
+            // reproduce those results.
             self.manifest.replays_from = self.manifest.replays_from.max(stage.resharded_at);
         }
         Ok(())
@@ -259,7 +260,8 @@ fn stateful_stages(manifest: &Manifest) -> impl Iterator<Item = &Stage> {
 /// Fails if the recovery would replay entries for which a stage that is now removed may have sent messages to
 /// other services. The replay wouldn't produce those messages again, so they would be lost.
 fn check_messages(manifest: &Manifest, chosen: Option<&Candidate>) -> Result<(), Failure> {
-    // The first replayed entry that can change a state. Without a snapshot, the whole log is replayed.
+    // The first replayed entry that can change a state, or `None` if the snapshot is followed by no such
+    // entry. Without a snapshot, the whole log is replayed.
     let first_replayed = chosen.map_or(Some(0), |it| it.next_change);
     let Some(sequence) = first_replayed else { return Ok(()) };
     // From `messages_from` on, no removed stage has sent a message.
@@ -313,7 +315,7 @@ fn schema_key(part: &str, stages: &[Stage]) -> String {
 /// Chooses the snapshot from which the run starts, removes it from `survey.snapshots`, and returns it.
 /// Returns `None` if the run replays the whole log. Fails if the snapshot has a later version of the service
 /// than this build.
-fn take_snapshot(survey: &mut Survey, config: &Config) -> Result<Option<Candidate>, Failure> {
+fn take_chosen_snapshot(survey: &mut Survey, config: &Config) -> Result<Option<Candidate>, Failure> {
     let Some(index) = choose_snapshot(survey, config)? else { return Ok(None) };
     let chosen = survey.snapshots.swap_remove(index);
     check_version(chosen.snapshot.cursor.version, config.version)?;
@@ -448,10 +450,9 @@ fn may_continue(stored: &Stage, info: &StageInfo, config: &Config) -> bool {
     has_same_kind && !is_announced_as_new && !is_announced_as_removed
 }
 
-/// Returns the `renamed_stage` settings that haven't been applied to the stored manifest yet. Fails if one of
-/// them would give a stored stage the name of another stored stage. That is allowed only if the log
-/// `is_empty`.
-fn open_renames<'a>(
+/// Returns the `renamed_stage` settings that haven't been applied to the stored manifest yet. Unless the log
+/// `is_empty`, this fails if one of them would give a stored stage the name of another stored stage.
+fn unapplied_renames<'a>(
     old: &Manifest,
     config: &'a Config,
     is_empty: bool,
@@ -479,7 +480,7 @@ fn match_stages<'a>(
     config: &Config,
     is_empty: bool,
 ) -> Result<Matches<'a>, Failure> {
-    let renames = open_renames(old, config, is_empty)?;
+    let renames = unapplied_renames(old, config, is_empty)?;
     let mut matches =
         Matches { continued: vec![None; declared.len()], vanished: Vec::from_iter(&old.stages) };
     matches.pair(declared, |stage, info| {
@@ -570,8 +571,9 @@ fn has_other_workers(snapshot: &Snapshot, stage: &Stage, info: &StageInfo) -> bo
     count_states(snapshot, stage) != info.workers || is_resharded_since
 }
 
-/// Fails unless a stage can start from a snapshot that has no state for it. `change` describes how the
-/// build's workers differ from the stored stage's, if they do.
+/// Checks a stage for which the chosen snapshot has no state. Such a stage starts empty, which is right only
+/// if it began at the snapshot or later. `change` describes how the build's workers differ from the stored
+/// stage's, if they do.
 fn check_start_without_states(
     stage: &Stage,
     info: &StageInfo,
@@ -584,7 +586,8 @@ fn check_start_without_states(
         return Err(unloadable(info, &chosen.snapshot, "the snapshot has no state for this stage"));
     }
     let Some(change) = change else { return Ok(()) };
-    // The stage began at the snapshot or later. If it has handled no call, the new workers just start empty.
+    // The workers have changed, which matters only if the stage has handled a call. `next_change` is the
+    // first entry after the snapshot that can change a state, so without one the stage is still empty.
     let may_have_handled_calls = chosen.next_change.is_some();
     if !may_have_handled_calls {
         return Ok(());

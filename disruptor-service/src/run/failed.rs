@@ -33,9 +33,9 @@ pub(super) struct Attempt {
 }
 
 impl Attempt {
-    /// Whether a standby should start another run, to check again that its build fits the stored data. It
-    /// should if this attempt failed on the settings or a snapshot, and if something has changed since: the
-    /// manifest, a snapshot, or whether this replica leads.
+    /// Whether a standby whose build didn't fit the stored data should start another run, because the build
+    /// might fit now. That is so if the manifest or a snapshot has changed since this attempt began, or if
+    /// the standby has become the leader.
     fn should_recheck_build<D: Declaration>(
         &self,
         shared: &Shared<D>,
@@ -126,20 +126,21 @@ pub(super) fn wait<D: Declaration>(
 /// changed. On a standby, they change through replication.
 ///
 /// Otherwise it reports the failure, and returns `Next::Stop` if the service is stopping, or `None` to keep
-/// waiting. In every case, the calls in flight fail. `refused_call` is the call that the service may refuse.
+/// waiting. In every case, the calls in flight fail. `call_to_refuse` is the failed call, if the service may
+/// skip it without the operator.
 fn decide_or_report<D: Declaration>(
     shared: &Shared<D>,
     streams: &Streams,
     failure: &Failure,
     attempt: &Attempt,
-    refused_call: Option<Sequence>,
+    call_to_refuse: Option<Sequence>,
 ) -> Option<Next> {
-    let decided = decide(shared, streams, failure, refused_call.is_some());
-    // A stop makes `decide` return before the decision is replicated. The next leader may then apply the
-    // call, so the caller must not be told that the call was refused.
+    let decided = decide(shared, streams, failure, call_to_refuse.is_some());
+    // If the service is stopping, `decide` may have returned before its decision was replicated. The next
+    // leader might then apply the failed call, so the client must not be told that its call was refused.
     let is_stopping = shared.is_stopping();
     if decided.is_ok() && !is_stopping && attempt.has_new_decision(streams) {
-        interrupt_after_decision(shared, failure, refused_call);
+        interrupt_after_decision(shared, failure, call_to_refuse);
         return Some(Next::Run);
     }
     match decided {
@@ -182,7 +183,8 @@ fn interrupt_after_decision<D: Declaration>(
 /// Decides whether the service may refuse the failed call. It must be a client's call whose output can't be
 /// stored, with no sign that an earlier run answered it.
 fn judge_refusal<D: Declaration>(shared: &Shared<D>, streams: &Streams, failure: &Failure) -> Refusal {
-    // `is_refusal` marks a client's call that has emitted an output that can't be stored.
+    // `is_refusal` only says that a client's call has emitted an output that can't be stored. The checks
+    // below decide whether the call is refused.
     let sequence = match failure.sequence {
         Some(sequence) if failure.is_refusal => sequence,
         _ => return Refusal::NotAllowed,
@@ -243,7 +245,7 @@ fn is_allowed_by_operator<D: Declaration>(shared: &Shared<D>, failure: &Failure,
 }
 
 /// Records a skip or an accepted divergence for this failure, if this replica may decide that now.
-/// `is_refused` says that the service may skip the call without the operator.
+/// `may_refuse` says that the service may skip the call without the operator.
 ///
 /// After recording, it waits until the decision is replicated, or the service is told to stop. It also
 /// returns `Ok` if it has recorded nothing.
@@ -251,17 +253,16 @@ fn decide<D: Declaration>(
     shared: &Shared<D>,
     streams: &Streams,
     failure: &Failure,
-    is_refused: bool,
+    may_refuse: bool,
 ) -> Result<(), Failure> {
-    let Some(sequence) = sequence_to_decide(shared, failure, is_refused) else { return Ok(()) };
+    let Some(sequence) = sequence_to_decide(shared, failure, may_refuse) else { return Ok(()) };
     let mut decisions = Decisions::load(&streams.log)?;
     if failure.kind == FailureKind::Input {
         check_skippable(shared, streams, failure, sequence)?;
     }
     if needs_empty_note(streams)? {
-        // Before the first decision, replicate an empty note. A new leader that misses the decision then has
-        // a note with which to undo it on the other replicas. No decision is stored yet, so `decisions` is
-        // empty.
+        // This is the first decision, so `decisions` is still empty. Replicate that empty note first. If a
+        // new leader misses the decision, it undoes the decision by sending this note to the other replicas.
         decisions.save(&streams.log)?;
         let is_replicated = shared.wait_for_standbys(&streams.log);
         if !is_replicated {
@@ -288,17 +289,17 @@ fn decide<D: Declaration>(
 fn sequence_to_decide<D: Declaration>(
     shared: &Shared<D>,
     failure: &Failure,
-    is_refused: bool,
+    may_refuse: bool,
 ) -> Option<Sequence> {
     // A service that is stopping records no decision of the operator, but does record its own refusal.
-    if shared.is_stopping() && !is_refused {
+    if shared.is_stopping() && !may_refuse {
         return None;
     }
     let sequence = failure.sequence?;
     if !shared.signals.leads.get() {
         return None;
     }
-    if is_allowed_by_operator(shared, failure, sequence) || is_refused { Some(sequence) } else { None }
+    if is_allowed_by_operator(shared, failure, sequence) || may_refuse { Some(sequence) } else { None }
 }
 
 /// Fails if the input at `sequence` must not be skipped, because an effect has acted on it, or an earlier run

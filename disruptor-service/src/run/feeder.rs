@@ -136,8 +136,9 @@ impl Replicate {
         !is_from_client
     }
 
-    /// Lets the stage `replicate` pass the slots whose entries are below `committed`, and then runs `guests`,
-    /// the stages that share the feeder's thread.
+    /// Releases the slots whose entries are below `committed`, and runs `guests`, the stages that share the
+    /// feeder's thread. If the ring has the stage `replicate`, it is always a guest, and passes the released
+    /// slots when it runs here.
     fn advance(&mut self, committed: Sequence, guests: &mut Option<&mut Guests<'_>>) {
         self.committed = committed;
         self.ahead.drain(..self.ahead.partition_point(|sequence| *sequence < committed));
@@ -267,7 +268,8 @@ impl<D: Declaration> Feeder<D> {
         if !wants_marker {
             return Asked::Nothing;
         }
-        // A marker waits until all earlier slots are committed, so that markers can't fill the ring.
+        // A marker waits until all earlier slots are committed. Otherwise its snapshot could include entries
+        // that a new leader replaces, and markers that are held back could fill the ring.
         if !self.replicate.ahead.is_empty() {
             return Asked::MarkerLater;
         }
@@ -439,7 +441,8 @@ impl<D: Declaration> Feeder<D> {
         if !ports.is_live.get() {
             let Some(log) = self.shared.log() else { return Ok(None) };
             self.follow_notes(&log)?;
-            // The leader has checked the outputs of these calls, so this run needn't.
+            // `checked` is the range of calls whose outputs the leader has already checked, so that this run
+            // needn't check them again. The leader sets it in `report_checked_calls`.
             self.sequencer.checked = self.consumer.checked();
         }
         Ok(Some(wanted))
@@ -454,7 +457,8 @@ impl<D: Declaration> Feeder<D> {
         if !self.wait_until(|| processed_by_main_run() > current_entry) {
             return None;
         }
-        // The wait has shown that the current entry is processed, so it counts whatever the gate says now.
+        // A new recovery may have set the gate back since the wait. The current entry was processed even so,
+        // and the result is therefore at least 1.
         Some((processed_by_main_run() - current_entry).max(1) as usize)
     }
 
@@ -507,9 +511,9 @@ impl<D: Declaration> Feeder<D> {
     }
 
     /// Fills slots with entries, until an entry fails or none is left for this batch. The slot at which it
-    /// stops becomes a marker, and the later slots stay in `slots`. `last_call` is left at the header of the
-    /// last call. The caller must flag that call, so that effects which work in batches complete their work
-    /// there.
+    /// stops becomes a marker, and the later slots stay in `slots`.
+    ///
+    /// Leaves the header of the last call in `last_call`, which `fill` then passes to `end_batch`.
     #[inline(always)]
     fn fill_with_entries<'s>(
         &mut self,
@@ -520,7 +524,7 @@ impl<D: Declaration> Feeder<D> {
             let is_first = index == 0;
             match self.fill_with_entry(slot, is_first) {
                 Ok(true) => {
-                    self.note_slot();
+                    self.hold_back_if_uncommitted();
                     self.track_effect_batch(&mut slot.header, last_call);
                 }
                 Ok(false) => {
@@ -549,7 +553,7 @@ impl<D: Declaration> Feeder<D> {
     #[inline(always)]
     fn fill_with_marker(&mut self, slot: &mut Slot<D::Event>) {
         slot.header = self.sequencer.marker();
-        self.note_slot();
+        self.hold_back_if_uncommitted();
     }
 
     /// Keeps `last_call` at the latest call. `header` belongs to the slot that was just filled.
@@ -559,8 +563,9 @@ impl<D: Declaration> Feeder<D> {
     #[inline(always)]
     fn track_effect_batch<'s>(&self, header: &'s mut Header, last_call: &mut Option<&'s mut Header>) {
         if header.is_call() {
+            let sequence_of_call = self.sequencer.cursor.next - 1;
             // An effect that skips this call must see the end of its batch at the call before.
-            if self.skipped_effects.contains(&(self.sequencer.cursor.next - 1)) {
+            if self.skipped_effects.contains(&sequence_of_call) {
                 end_batch(last_call.take());
             }
             *last_call = Some(header);
@@ -573,7 +578,7 @@ impl<D: Declaration> Feeder<D> {
 
     /// Makes `replicate` hold back the slot that was just filled, unless its entry is committed.
     #[inline(always)]
-    fn note_slot(&mut self) {
+    fn hold_back_if_uncommitted(&mut self) {
         // A marker has the sequence of the entry before it, so it is held back together with that entry.
         let sequence_of_slot = self.sequencer.cursor.next - 1;
         if sequence_of_slot >= self.replicate.committed {
@@ -661,8 +666,8 @@ impl<D: Declaration> Feeder<D> {
         if accepts_divergence {
             return Ok(());
         }
-        // Up to this sequence, the run's snapshots needn't equal the leader's. It is the highest sequence if
-        // the run's states may differ from the leader's altogether.
+        // Only snapshots after `compared_after` must equal the leader's. If this run's states may differ from
+        // the leader's, `compared_after` is the highest possible sequence, so no snapshot is compared.
         let compared_after = lock(&self.handle.watch).first_compared_snapshot();
         let snapshot_end = hash.next;
         let may_differ_from_leader = snapshot_end <= compared_after;

@@ -155,8 +155,8 @@ impl Cluster {
         Err(Refusal::Later(Problem::new(text).help(help)))
     }
 
-    /// Fails if a peer has the pipeline's data, or doesn't respond. The exception is an operator's request,
-    /// which ignores a silent peer if this server has no connection to it (`has_lost`).
+    /// Fails if a peer has the pipeline's data. Also fails if a peer doesn't respond, unless an operator
+    /// creates the pipeline and this server has lost its connection to that peer.
     fn ask_raft_peers(&self, definition: &Definition, creator: Creator) -> Result<(), Refusal> {
         let peers = self.raft_peers_to_ask(creator)?;
         for peer in peers.iter().filter(|peer| *peer != self.node()) {

@@ -53,14 +53,15 @@ impl Cluster {
     pub(super) fn can_fill_outputs(&self, service: &str, near: &Path) -> bool {
         let Some((_, gap)) = self.find_outputs_gap(service, near) else { return false };
         let lost = gap.events();
-        let is_on_other_server = |sequence| !self.salvage_outputs(service, sequence).is_empty();
+        let is_on_other_server = |sequence| !self.fetch_outputs(service, sequence).is_empty();
         // A gap may have lost no outputs, as when only a segment's head is damaged. It then needs no other
         // server.
         lost.is_empty() || (is_on_other_server(lost.start) && is_on_other_server(lost.end - 1))
     }
 
-    /// Fetches the outputs that a gap has lost from other servers, and writes them into the files. Returns a
-    /// description of the repair for the operator. `near` is the damaged file, or empty if that is unknown.
+    /// Fills a gap in this server's outputs with copies from other servers. Returns a description of the
+    /// repair for the operator. `near` is the damaged file, or empty if that is unknown.
+    ///
     /// The outputs pipeline must be closed, and the caller must hold the lock that serializes changes to
     /// pipelines.
     pub(super) fn fill_outputs(&self, service: &str, near: &Path) -> Result<String, BoxError> {
@@ -71,7 +72,7 @@ impl Cluster {
         let mut patch = Patch::begin(salvage, gap)?;
         while patch.next_sequence() < lost.end {
             let next = patch.next_sequence();
-            let outputs = self.salvage_outputs(service, next);
+            let outputs = self.fetch_outputs(service, next);
             if outputs.is_empty() {
                 return Err(format!("no other server has sent the output {next}").into());
             }
@@ -90,7 +91,7 @@ impl Cluster {
 
     /// Asks the other voters of the service's log in turn for the outputs from `from` on. Returns the first
     /// page of outputs that one of them sends, or an empty list if none can.
-    fn salvage_outputs(&self, service: &str, from: Sequence) -> Vec<Vec<u8>> {
+    fn fetch_outputs(&self, service: &str, from: Sequence) -> Vec<Vec<u8>> {
         // The request names the log, so that a server whose outputs come from another log refuses.
         let Some(log) = self.log_id(service) else { return Vec::new() };
         let request = Request { service, log, from };

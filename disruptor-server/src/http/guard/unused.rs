@@ -88,7 +88,8 @@ pub(super) fn check<B>(request: &Request<B>) -> Result<Vec<HeaderValue>, ApiErro
     let headers = request.headers();
     check_transfer_coding(headers)?;
     let Some(operation) = Operation::find(method, path) else { return Ok(Vec::new()) };
-    // `takes_conditions` is true for exactly the two paths of a pipeline's events.
+    // The paths that take conditions are exactly a pipeline's `events` and `events/batch`, so a POST to one
+    // of them is a publish.
     let publishes = method == Method::POST && takes_conditions(path);
     let mut warnings = Warnings::default();
     if let Some(query) = request.uri().query() {
