@@ -137,6 +137,8 @@ impl Consumer {
         // Sync any events whose publisher has let their sync wait, because this consumer may want them.
         core.hurry();
         Self {
+            // If commits wait for a replicating consumer, a batch may hold uncommitted events. Each event
+            // must then be checked against `limit`, and can't be taken straight from the batch.
             takes_batches: !core.has_confirmer(),
             core,
             next: 0,
@@ -162,6 +164,7 @@ impl Consumer {
         let start = named.position().map_or(start, Start::At);
         let mut consumer = Self::new(core, start);
         consumer.named = Some(named);
+        // Taking events straight from a batch would bypass the updates of the position.
         consumer.takes_batches = false;
         consumer.begin()?;
         let named = consumer.named.as_ref().expect("it has a name");
@@ -265,8 +268,8 @@ impl Consumer {
         }
     }
 
-    /// Waits in an async task until [`try_next`](Self::try_next) has an event to read. That event may turn
-    /// out to be withheld from this consumer. Returns false if no more events will arrive.
+    /// Waits in an async task until [`try_next`](Self::try_next) has an event to read. `try_next` can still
+    /// return `None`, if this consumer skips that event. Returns false if no more events will arrive.
     ///
     /// # Errors
     /// Fails like [`next`](Self::next).
@@ -282,8 +285,8 @@ impl Consumer {
         Ok(self.core.signal.wait_async(|| self.is_available(self.next)).await)
     }
 
-    /// Moves to the next event for this consumer, and returns it. If no event is readable, this calls `wait`,
-    /// which may block, and returns whether one has become readable.
+    /// Moves to the next event for this consumer, and returns it. If no event is readable, this calls `wait`.
+    /// That closure may block, and its result says whether an event has become readable.
     #[inline]
     fn take(&mut self, wait: impl Fn(&mut Self) -> bool) -> Result<Option<Event<'_>>, ConsumeError> {
         let can_take_from_batch =
@@ -361,15 +364,15 @@ impl Consumer {
 
     /// Whether this consumer is the stream's confirmer: it replicates the events, and they are committed only
     /// after it has handled them.
-    fn confirms(&self) -> bool {
+    fn is_confirmer(&self) -> bool {
         self.named.as_ref().is_some_and(|named| self.core.is_confirmer(named))
     }
 
     /// Returns the sequence below which events are readable, ignoring upstream consumers.
     fn readable(&self) -> Sequence {
-        // A consumer that replicates events reads them as soon as they are on disk. If commits wait for it
-        // (`confirms`), waiting for a commit would be a deadlock.
-        if self.reads_uncommitted || self.confirms() {
+        // A consumer that replicates events reads them as soon as they are on disk. The confirmer has no
+        // choice: commits wait for it, so it would deadlock if it waited for a commit.
+        if self.reads_uncommitted || self.is_confirmer() {
             self.core.synced()
         } else {
             self.core.signal.committed()
@@ -394,7 +397,7 @@ impl Consumer {
         // If commits wait for this consumer, it reads the events as soon as they are written. So its events
         // end when the stream has stopped writing, which is what `has_written` means. For any other consumer,
         // they end when the stream has stopped committing.
-        if self.confirms() { self.core.has_written() } else { self.core.signal.has_ended() }
+        if self.is_confirmer() { self.core.has_written() } else { self.core.signal.has_ended() }
     }
 
     /// Waits until the next event can be read. Returns false at the deadline, or if the consumer is stopped
@@ -408,14 +411,14 @@ impl Consumer {
     /// Moves on in the stream, and returns true if the consumer now has an event to deliver. Returns false if
     /// it has only skipped events.
     fn fetch(&mut self) -> Result<bool, ConsumeError> {
-        let start = self.next;
+        let old_next = self.next;
         // A consumer that wants only one key's events uses the index to skip to the next event that may have
         // that key. There may be none yet.
         let has_candidate = self.key.is_none() || self.skip_to_key()?;
         if has_candidate && self.move_past_next()? {
             return Ok(true);
         }
-        self.confirm_skipped(start)?;
+        self.confirm_skipped(old_next)?;
         Ok(false)
     }
 

@@ -243,7 +243,8 @@ impl Index {
             // An empty index has no segment to finish.
             let has_events = self.end() > self.first;
             if has_events && location.segment != self.buffer.segment {
-                // The first event of another segment is the last that this call adds.
+                // A run can't span two segments. `begin_segment` writes the buffer as a run, and then adds
+                // this event to the emptied buffer.
                 return Ok(self.begin_segment(tail, event.bytes, location));
             }
             self.add(event.bytes, location);
@@ -339,6 +340,7 @@ impl Index {
         // matches the journal.
         let checksum = frame_checksum(tail, &self.buffer).map_err(io::Error::other)?;
         let run = Run {
+            // There is no checksum if the segment is gone, or the frame can't be read.
             frame_checksum: checksum.ok_or(ErrorKind::NotFound)?,
             entries: self.entries.len() as u32,
             blocks: self.blocks.len() as u32,

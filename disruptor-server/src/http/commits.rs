@@ -39,6 +39,7 @@ pub(super) async fn confirm_lead(app: &App, name: &str) -> Result<(), ApiError> 
 /// over.
 pub(super) async fn confirm_end(app: &App, name: &str) -> Result<(), ApiError> {
     let nats_cluster = app.cluster.as_ref().filter(|it| !it.is_raft() && it.has(name));
+    // `confirm_lead` handles all other cases: a replica on Raft, or no replica at all.
     let Some(cluster) = nats_cluster else { return confirm_lead(app, name).await };
     let cluster = Arc::clone(cluster);
     let pipeline = name.to_owned();

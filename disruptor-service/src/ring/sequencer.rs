@@ -57,10 +57,12 @@ pub(crate) struct Sequencer<D: Declaration> {
 }
 
 impl<D: Declaration> Sequencer<D> {
-    /// Creates a sequencer that continues at `cursor`. `continued` is the identity that the next call
-    /// inherits if it doesn't name its client, as [`continued`](Self::continued) returned it at that cursor.
-    /// `build` is the highest version that this build implements. `skipped` has the sequences of the skipped
-    /// inputs, in ascending order.
+    /// Creates a sequencer that continues at `cursor`.
+    ///
+    /// - `continued` is what [`continued`](Self::continued) returned at that cursor: the identity that the
+    ///   next call inherits if it doesn't name its client.
+    /// - `build` is the highest version that this build implements.
+    /// - `skipped` has the sequences of the skipped inputs, in ascending order.
     pub(crate) fn new(
         cursor: Cursor,
         continued: Identity,
@@ -68,7 +70,6 @@ impl<D: Declaration> Sequencer<D> {
         skipped: Vec<Sequence>,
         ports: &Arc<Ports>,
     ) -> Self {
-        // The guard gets an empty stage name, which stands for the decoder of the inputs.
         let mut sequencer = Self {
             cursor,
             strict_from: UNRECORDED,
@@ -78,8 +79,10 @@ impl<D: Declaration> Sequencer<D> {
             build,
             skipped,
             initial: D::event(),
+            // An empty stage name stands for the decoder of the inputs.
             guard: ports.signals.guard(""),
             ports: Arc::clone(ports),
+            // `open` changes nothing. It lists the sessions that are open.
             sessions: lock(&ports.sessions).open(),
             latest: Identity::default(),
             latest_index: 0,
@@ -217,7 +220,7 @@ impl<D: Declaration> Sequencer<D> {
         entry: Entry<'_>,
     ) -> Result<(), Failure> {
         let entry = self.accept_message(entry);
-        let content_flags = self.read(&mut slot.event, sequence, entry)?;
+        let content_flags = self.apply(&mut slot.event, sequence, entry)?;
         self.cursor.next = sequence + 1;
         // The time must never decrease from one slot to the next, even if this entry has an earlier one.
         self.cursor.time = self.cursor.time.max(time);
@@ -244,16 +247,16 @@ impl<D: Declaration> Sequencer<D> {
         }
     }
 
-    /// Returns any entry unchanged, except for a message from another service that isn't the next one in its
-    /// channel. Such a message becomes a tick, so no handler gets it. A message that is the next one advances
-    /// the channel's position.
+    /// Checks that a message from another service is the next one in its channel. If so, this advances the
+    /// channel's position, and returns the entry. If not, it returns a tick, so that no handler gets the
+    /// message. An entry that is no message is returned unchanged.
     #[inline(always)]
     fn accept_message<'a>(&self, entry: Entry<'a>) -> Entry<'a> {
         let Entry::Call { input, origin: Origin::Message(end), caller: Some(sender), .. } = entry else {
             return entry;
         };
-        // A message can be in the log twice, if a disk failure has hidden its first copy from the thread that
-        // delivers it.
+        // `end` is the channel's position after this message. The check is needed because a message can be in
+        // the log twice, if a disk failure has hidden the first copy from the thread that delivers messages.
         let is_accepted = self.ports.channels.accept(sender, end, input);
         if is_accepted { entry } else { Entry::Tick }
     }
@@ -261,7 +264,7 @@ impl<D: Declaration> Sequencer<D> {
     /// Decodes a call into the event, or acts on another entry. Returns the flags that say what the slot
     /// holds, or 0 if no flag applies.
     #[inline(always)]
-    fn read(&mut self, event: &mut D::Event, sequence: Sequence, entry: Entry<'_>) -> Result<u32, Failure> {
+    fn apply(&mut self, event: &mut D::Event, sequence: Sequence, entry: Entry<'_>) -> Result<u32, Failure> {
         Ok(match entry {
             // A skipped call isn't decoded, and only fires timers.
             Entry::Call { .. } if self.is_skipped(sequence) => Header::TICK,
@@ -298,8 +301,8 @@ impl<D: Declaration> Sequencer<D> {
     #[inline(always)]
     fn decode(&self, event: &mut D::Event, sequence: Sequence, input: &[u8]) -> Result<(), Failure> {
         let decoded = self.guard.run(sequence, FailureKind::Input, || {
-            // In a replay, the call may land in a different slot, so no data from the slot's previous call
-            // may remain.
+            // Clear what the slot's previous call has left. In a replay, this call might land in another
+            // slot, and would see other leftovers.
             D::reset(event, &self.initial);
             // After a rollback to an older build, the log may hold inputs with fields that this build would
             // drop. Only a replay can meet such inputs, so a live leader needn't check.

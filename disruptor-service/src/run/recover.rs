@@ -61,14 +61,14 @@ use crate::stored::replies::Replies;
 
 /// Starts a run from the stored data.
 ///
-/// `side_effects` is set if a stuck effect has held up an earlier run. That run continues as a
-/// [side run](crate::ring::side_run), and runs the effects in place of this one. `side_effects` has the ports
-/// of those effects.
+/// If a stuck effect has held up an earlier run, that run continues as a [side run](crate::ring::side_run).
+/// The side run then runs all effects, and `side_run_effects` has their ports. With `None`, the new run runs
+/// the effects itself.
 pub(super) fn start<D: Declaration>(
     shared: &Arc<Shared<D>>,
     streams: &Streams,
     decisions: Decisions,
-    side_effects: Option<Arc<[EffectPort]>>,
+    side_run_effects: Option<Arc<[EffectPort]>>,
 ) -> Result<Run<D>, Failure> {
     let Streams { log, outputs } = streams;
     // A server records that a recovery begins, so that it can tell later if the recovery has crashed the
@@ -79,6 +79,7 @@ pub(super) fn start<D: Declaration>(
 
     // Read the stored data.
     let store = Store::open(log)?;
+    // This position keeps retention from removing the last output, which a recovery needs.
     let outputs_hold = hold_outputs(outputs)?;
     let (recovery, loaded) = Recovery::plan(shared, streams, decisions)?;
     let tail = recovery.read_outputs_to_compare()?;
@@ -87,7 +88,7 @@ pub(super) fn start<D: Declaration>(
     // Start the stages from the snapshot's contents. They will send their parts of each new snapshot over
     // this channel, to the thread that writes it.
     let (sender, parts) = channel();
-    let ports = recovery.open_ports(side_effects, loaded.sessions, &loaded.states, sender)?;
+    let ports = recovery.open_ports(side_run_effects, loaded.sessions, &loaded.states, sender)?;
     ports.channels.restore(loaded.channels, D::TARGETS);
     let collector = recovery.collector(loaded.replies, loaded.clients, tail);
     let mut wiring = recovery.wire(&ports, loaded.states, collector)?;
@@ -201,7 +202,7 @@ struct Recovery<'a, D: Declaration> {
     /// The manifest under which the stages run.
     manifest: Manifest,
     /// The stored manifest, and the version that its note had before it was read.
-    stored: Manifest,
+    stored_manifest: Manifest,
     note_version: u64,
     /// See [`Watch::planned_at`].
     planned_at: Option<Sequence>,
@@ -230,7 +231,7 @@ impl<'a, D: Declaration> Recovery<'a, D> {
         let found = survey(log, &lock(&shared.recipe), &shared.config, &decisions, Some(written))?;
 
         // `judge` consumes the survey, so first copy what the run needs from it.
-        let stored = found.manifest.clone();
+        let stored_manifest = found.manifest.clone();
         let snapshot_problem = found.problem.clone();
         let log_end = found.log.end;
         let samples = newest_samples(&found);
@@ -264,7 +265,7 @@ impl<'a, D: Declaration> Recovery<'a, D> {
             produced,
             written,
             manifest,
-            stored,
+            stored_manifest,
             note_version,
             planned_at,
             resharded,
@@ -303,8 +304,8 @@ impl<'a, D: Declaration> Recovery<'a, D> {
                 self.replace_id_with_name(stage);
             }
             current.manifest = Some(self.manifest.clone());
-            // This set also keeps the skips of earlier runs. For these entries, `checks::is_handled` doesn't
-            // take later outputs as proof that they were handled.
+            // Add to the inputs that earlier runs of this process have skipped. `checks::is_handled` needs
+            // them all, because outputs that come after a skipped input don't prove that it was handled.
             current.followed_skips.extend(self.decisions.skipped_inputs());
         });
     }
@@ -320,13 +321,13 @@ impl<'a, D: Declaration> Recovery<'a, D> {
     /// `parts` leads to the thread that writes snapshots.
     fn open_ports(
         &self,
-        side_effects: Option<Arc<[EffectPort]>>,
+        side_run_effects: Option<Arc<[EffectPort]>>,
         sessions: Sessions,
         states: &[Saved],
         parts: Sender<Part>,
     ) -> Result<Arc<Ports>, Failure> {
-        let has_side_run = side_effects.is_some();
-        let effects = match side_effects {
+        let has_side_run = side_run_effects.is_some();
+        let effects = match side_run_effects {
             // The side run runs the effects, so use its ports for them.
             Some(effects) => effects,
             // This run has the effects, which resume at their stored positions.
@@ -363,9 +364,9 @@ impl<'a, D: Declaration> Recovery<'a, D> {
             first: self.cursor.next,
             replies,
             clients,
-            // The log recognises a retry by its id for `id_window` entries, and the collector then needs the
-            // original's reply. By that time it may also have processed the calls in flight, so replies are
-            // kept for longer than ids, by twice the size of the log's queue.
+            // The log remembers a call's id for `id_window` entries, and a retry with that id needs the
+            // original's reply. The collector may process the calls in flight before that reply is looked up.
+            // So replies are kept for longer than ids, by twice the size of the log's queue (`ring_size`).
             reply_window: self.log.id_window() + 2 * self.log.ring_size() as i64,
             writer: OutputWriter::new(publisher, self.written, tail, self.produced),
             skipped: self.decisions.skipped_inputs(),
@@ -421,7 +422,7 @@ impl<'a, D: Declaration> Recovery<'a, D> {
     fn watch(&self) -> Watch {
         Watch {
             planned: self.manifest.clone(),
-            stored: self.stored.clone(),
+            stored: self.stored_manifest.clone(),
             note_version: self.note_version,
             planned_at: self.planned_at,
             skips: self.decisions.skips.clone(),

@@ -167,6 +167,7 @@ fn wait_until_committed(stream: &Stream) -> Result<(), Failure> {
     // Outputs may wait up to `LINGER` for their sync. Calling `flush` starts the sync at once, even if its
     // future is dropped.
     drop(stream.flush());
+    // The loop also ends if the stream fails or closes, because `next_sequence` then equals `committed`.
     while stream.committed() < stream.next_sequence() {
         thread::sleep(Duration::from_millis(1));
     }
@@ -176,7 +177,7 @@ fn wait_until_committed(stream: &Stream) -> Result<(), Failure> {
     }
 }
 
-/// Returns the cause of the last committed output at or after the sequence `first`.
+/// Returns the cause of the last committed output, searching the output stream back to its event `first`.
 fn last_output_since(stream: &Stream, first: Sequence) -> Result<Option<Cause>, Failure> {
     // The stream may end with other events, such as the control messages of agents. So search backwards, in
     // ever larger steps.
@@ -229,7 +230,7 @@ pub(crate) struct StoredOutput {
 }
 
 /// Reads the causes and the hashes of the newest stored outputs, which a recovery compares with the outputs
-/// that it replays. Leaves out the outputs of entries below `from`.
+/// that it replays. `from` is a sequence of the log: the outputs of earlier entries are left out.
 pub(crate) fn read_tail(stream: &Stream, from: Sequence) -> Result<Tail, Failure> {
     let first = stream.first_sequence().map_err(unavailable)?.max(stream.committed() - COMPARED_OUTPUTS);
     let mut events = stream.consumer(Start::At(first));

@@ -27,7 +27,7 @@ impl Leading<'_> {
     /// which `send_event_part` sends later.
     pub(super) async fn send_events(&mut self) -> Result<(), Error> {
         let record_size = self.record_size();
-        // This never stops within a conditional append, so the batch may exceed `record_size`.
+        // `read_whole` never stops within a conditional append, so the batch may exceed `record_size`.
         self.source.read_whole(&mut self.batch, record_size)?;
         // `ends` has one offset for each event.
         if self.batch.ends().is_empty() {
@@ -48,18 +48,18 @@ impl Leading<'_> {
         Ok(())
     }
 
-    /// Whether the batch, which is encoded in `message_bytes`, must be sent in chunks.
+    /// Whether `self.batch` must be sent in chunks. `message_bytes` is its size after encoding.
     fn must_split_batch(&self, message_bytes: usize, record_size: usize) -> bool {
         let has_several_events = self.batch.ends().len() > 1;
-        // A batch that is too large may still fit once it is compressed.
+        // The batch fits if either size does, because the encoding may have compressed it.
         let exceeds_record_size = self.batch.size() > record_size && message_bytes > record_size;
-        // A batch of several events is too large only if it has a conditional append, which is always read
-        // whole.
+        // Several events exceed `record_size` only because of a conditional append, which `send_events` must
+        // read whole.
         if has_several_events && exceeds_record_size {
             return true;
         }
-        // A single event is split only if it doesn't fit into a NATS message. That happens if NATS has
-        // lowered its limit since the event was accepted.
+        // A single event is allowed to exceed `record_size`. It is split only if it doesn't fit into a NATS
+        // message, which happens if NATS has lowered its limit since the event was accepted.
         let room_for_nats_headers = OVERHEAD_BYTES / 2;
         message_bytes + room_for_nats_headers > self.max_message_bytes()
     }
@@ -68,8 +68,9 @@ impl Leading<'_> {
     pub(super) async fn send_event_part(&mut self) {
         let Some(record) = self.event_parts.pop_front() else { return };
         let content = match record {
-            // The last record has no events of its own, and its `first` is the sequence after the batch.
-            Record::Events { first, .. } => Content::Events(first),
+            // `split_events` puts an empty `Record::Events` after the chunks, which completes the batch. Its
+            // `first` is the sequence after the batch.
+            Record::Events { first: batch_end, .. } => Content::Events(batch_end),
             _ => Content::EventPart,
         };
         let message = self.encoder.record(&record);

@@ -46,8 +46,8 @@ pub(crate) enum Step {
 pub(crate) fn decide(key: &Key, own: &Standing, others: &[Standing], census: Census) -> Step {
     let present = others.len() + 1;
     let best = best_replica(key, own, others);
-    // The pipeline is known to have had events, but none of these replicas is known to have them. So wait for
-    // the remaining nodes. If all have responded, `Lacks(0)` makes the caller report the events as lost.
+    // The pipeline is known to have had events, but no replica that has responded can show that it has them.
+    // So wait for the other nodes. If there are none, `Lacks(0)` makes the caller report the events as lost.
     if census.expects_events && best.past == Past::Nothing {
         return Step::Lacks(census.all.saturating_sub(present));
     }
@@ -62,6 +62,7 @@ pub(crate) fn decide(key: &Key, own: &Standing, others: &[Standing], census: Cen
     if best.replica != own.replica {
         return Step::Wait;
     }
+    // This replica is the best. If its stream has contents, it is the only founder, and the others copy them.
     if best.has_past() {
         return Step::Alone;
     }

@@ -79,8 +79,8 @@ impl Node {
     /// Publishes an edit, and reads the list once it includes that edit.
     async fn edit<T>(&self, edit: &Edit, read: impl Fn(&Folded) -> T) -> io::Result<T> {
         let edit = bytes::Bytes::from(serde_json::to_vec(edit)?);
-        // Refuse an edit that is too large here. The leader would refuse it too, but only after the threads
-        // of both nodes have copied it.
+        // Check the size before sending. The leader would refuse an oversized edit too, but only after the
+        // threads of both nodes have copied it.
         if edit.len() > MAX_EDIT_BYTES {
             return Err(io::Error::other(format!(
                 "its definition is stored as {} bytes, but the limit is {MAX_EDIT_BYTES}; make its examples \
@@ -99,9 +99,10 @@ impl Node {
     /// Returns the cluster's id according to this node's list. The list has the id only in the foundings of
     /// its pipelines, so the result is `None` before the first founding. This needs no leader.
     pub(crate) async fn listed_cluster(&self) -> io::Result<Option<u64>> {
-        // With no edits required, the update's result only says whether the replica is open.
+        // The update applies every edit that the replica has. It returns false if the replica is closed, or
+        // has fewer edits than required. So with none required, the result says whether the replica is open.
         let required_edits = 0;
-        // Ignore an error, because an unreadable list still shows the edits before its damage.
+        // An error counts as open: the list is unreadable, but the copy has the edits before the damage.
         let is_open = self.update_list_copy(required_edits).await.unwrap_or(true);
         if !is_open {
             return Err(io::Error::other("this server's replica of the list isn't open yet"));
@@ -171,9 +172,9 @@ impl Node {
                 }
                 copy.next
             };
-            // Not every edit changes the list, so check again after the next one.
-            let has_advanced = self.advance_list_copy(copy_end).await;
-            if !has_advanced {
+            // Wait for the next edit, and apply it. Not every edit changes the list, so check again then.
+            let is_readable = self.advance_list_copy(copy_end).await;
+            if !is_readable {
                 break;
             }
         }

@@ -52,9 +52,9 @@ impl Origin {
 
     /// Sends a call to the origin, and waits for the encoded reply. Fails if the origin stops leading first.
     ///
-    /// There is no timeout, because a slow link or disk may need any time. If the origin's disk hangs, pings
-    /// keep the connection alive, so only the check of its leadership ends the wait. Until then, this replica
-    /// takes nothing from the next leader.
+    /// There is no timeout, because a slow link or disk can take arbitrarily long. If the origin's disk
+    /// hangs, no reply comes, yet pings keep the connection alive. Without `wait_until_deposed`, this replica
+    /// would then wait forever, and it accepts nothing from a new leader while it waits.
     async fn call(&self, call: Call) -> io::Result<Bytes> {
         tokio::select! {
             biased;
@@ -109,15 +109,15 @@ impl Origin {
 
     /// Whether the leader's stream continues this replica's, so that the replica can keep its events.
     ///
-    /// `salvaged` describes the last event in a Raft log that this replica had before it started over with a
-    /// new id. If it is given, the leader must have that event too.
+    /// A replica that has started over with a new id may have events that are only in its former Raft log.
+    /// `salvaged` describes the last of them, which the leader must have too. `None` omits that check.
     pub(crate) async fn continues(
         &self,
         machine: &Machine,
         salvaged: Option<SalvagedEnd>,
     ) -> io::Result<bool> {
-        // The leader replies to `ReadIndex` once it has applied all committed events, which a new leader may
-        // not have done yet. The reply is decoded only to fail if it is a refusal.
+        // A new leader's stream might still lack some committed events, so wait before comparing. The leader
+        // replies to `ReadIndex` once it has applied them all. The reply is decoded only to detect a refusal.
         decode_reply(&self.call(Call::ReadIndex).await?)?;
         if let Some(salvaged) = salvaged
             && !self.has_salvaged_events(machine, salvaged).await?
@@ -178,6 +178,8 @@ impl Origin {
         let oldest = self.first_sequence(machine).await?;
         tracing::debug!(group = self.key.name, oldest, "copying the leader's stream");
         machine.unblock(Shared::begin_catch_up).await?;
+        // Pending timers whose events the leader no longer has must be copied separately. They come first,
+        // because the events may show that one of them has fired.
         if Self::needs_old_timers(machine, oldest).await? {
             self.copy_timers(machine).await?;
         }

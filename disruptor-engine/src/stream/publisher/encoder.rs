@@ -45,13 +45,13 @@ impl<'a> Encoder<'a> {
         let Self { stored, ends, now, max_bytes } = self;
         for mut message in messages {
             if let Some(id) = message.id {
-                let is_new = ids.insert(id, ends.len(), &message);
+                let event_index = ends.len();
+                let is_new = ids.insert(id, event_index, &message);
                 if !is_new {
                     continue;
                 }
-                // An event with an idempotency key has an id, and a reserved value, a `Mark`, as its version.
-                // This message has an id but no such key. If its version happens to be a reserved value,
-                // remove the version, so that the event isn't mistaken for one with a key.
+                // Remove the version if it happens to be one of the reserved values, a `Mark`. An id together
+                // with a `Mark` means that an event has an idempotency key, and this message has none.
                 message = message.without_mark();
             }
             // A timer is a message that is published when it is due. It grows when it fires, and must then

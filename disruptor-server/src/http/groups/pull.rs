@@ -242,13 +242,13 @@ fn pull(
             Passage::Passed => page.add(&view.see(*event), attempt),
             // A filter drops the event.
             Passage::Stopped(_) => PullChoice::Skip,
-            // The stage didn't fail when it first handled this event, so its definition has changed since.
-            // `Fail` makes the event a dead letter.
+            // A filter or map fails. It didn't when it first handled this event, so the stage's definition
+            // has changed since. `Fail` makes the event a dead letter.
             Passage::Failed(stage, reason) => {
                 PullChoice::Fail(format!("`{}` failed: {reason}", view.name(stage)))
             }
-            // The stage needs more memory than the budget allows. It passed this event when the budget was
-            // larger, so the group must not skip the event. `Stop` leaves it for a later pull.
+            // A filter or map needs more memory than the budget allows now. The event has passed that stage
+            // under a larger budget, so the group must not skip it. `Stop` leaves it for a later pull.
             Passage::TooLarge(_, reason) => {
                 page.obstacle = Some(Obstacle::Filter(format!("event {}: {reason}", event.sequence)));
                 PullChoice::Stop
@@ -274,19 +274,19 @@ async fn lease(
         let leased = pull(hosted, group, max, view, &mut page)?;
         // Confirm that this server still leads: a former leader doesn't know which events its successor's
         // workers have acknowledged. On an error, dropping `leased` gives the events back to the group.
-        // `led_with` names the pipeline whose leader runs this group, which for a service's outputs is the
-        // service's log.
         if let Some(cluster) = cluster {
-            let led = cluster.confirm_lead(led_with(hosted.pipeline.spec()));
-            led.map_err(|error| ApiError::later(error.to_string()))?;
+            // The groups of a service's outputs run on the leader of the service's log. `led_with` then
+            // returns the log's name, and otherwise the pipeline's own.
+            let confirmed = cluster.confirm_lead(led_with(hosted.pipeline.spec()));
+            confirmed.map_err(|error| ApiError::later(error.to_string()))?;
         }
         Ok((leased, page))
     };
     change(app, hosted, run).await
 }
 
-/// Leases up to `max` events, without waiting for new ones. Returns the number of their lease, or `None` if
-/// there are no events, and the page that has them.
+/// Leases up to `max` events, without waiting for new ones. Returns the number of the lease, and the page
+/// with the events. The number is `None` if the page is empty.
 async fn pull_once(
     app: &Shared,
     hosted: Arc<Hosted>,
@@ -296,8 +296,8 @@ async fn pull_once(
 ) -> Result<(Option<u64>, Page), ApiError> {
     let account = hosted.pipeline.stream().memory().clone().with_client(caller.address);
     let page = Page::new(account.empty(Use::Requests), &hosted);
-    // A group is ready if a pull may return an event or an error. If it isn't, save the switch to a blocking
-    // thread.
+    // A group is ready if a pull might return an event or an error. If it isn't, return at once, which avoids
+    // the switch to a blocking thread in `lease`.
     if !group.is_ready() {
         return Ok((None, page));
     }

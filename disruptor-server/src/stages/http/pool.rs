@@ -168,8 +168,8 @@ impl Shared {
             let result = catch_unwind(send)
                 .unwrap_or_else(|_| Err(Failure::Attempt("the HTTP client panicked".to_owned()).into()));
             let mut state = lock(&self.state);
-            // The stage's supervisor must be woken to collect the results, which `Stopper::wake` does without
-            // stopping it. Only the first of the waiting results needs to wake it.
+            // Wake the stage's supervisor, so that it collects the results. If other results are waiting, the
+            // first of them has woken it already. `Stopper::wake` stops nothing.
             let waker = if state.results.is_empty() { state.stopper.clone() } else { None };
             state.results.push((request.sequence, result));
             state.busy -= 1;
@@ -181,8 +181,9 @@ impl Shared {
         }
     }
 
-    /// Waits for a request. Returns `None` if the calling thread must end, because it was unused for too long
-    /// or the pool must shrink. The thread is then no longer counted, and its memory is released.
+    /// Waits for a request. Returns `None` if the calling thread must end, because it was unused for too
+    /// long, the pool is dropped, or other stages need its memory. The thread is then no longer counted, and
+    /// its memory is released.
     fn next_request(&self) -> Option<Arc<Request>> {
         let mut state = self.wait_while_idle();
         let request = state.requests.pop_front();
