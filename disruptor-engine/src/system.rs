@@ -134,12 +134,12 @@ pub fn advice_for(message: &str) -> Option<String> {
     let has = |errno| message.contains(&io::Error::from_raw_os_error(errno).to_string());
     let threads = Limit::Threads.advice();
     let mappings = Limit::Mappings.advice();
-    // A socket's timeout is `EAGAIN` too, so `EAGAIN` counts below only if the message mentions a thread.
     if has(EMFILE) {
         Some(format!("the process has reached its limit of open files: {}", Limit::Files.advice()))
     } else if has(ENFILE) {
         Some("the machine has reached its limit of open files: raise the sysctl `fs.file-max`".to_owned())
     } else if has(EAGAIN) && message.contains("thread") {
+        // `EAGAIN` alone isn't enough, because a socket's timeout is `EAGAIN` too.
         Some(format!("the OS allows no more threads: {threads}; if these limits are high, {mappings}"))
     } else if has(ENOMEM) {
         Some(format!("the process is out of memory or of memory mappings: add memory, or {mappings}"))

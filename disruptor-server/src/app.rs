@@ -194,7 +194,8 @@ impl App {
     /// Whether a client's IP address belongs to a server in the cluster. Only a positive result is cached,
     /// because a server can join later.
     pub(crate) fn is_member(&self, client: &Client) -> bool {
-        if client.is_member.get().is_some() {
+        let is_known_member = client.is_member.get().is_some();
+        if is_known_member {
             return true;
         }
         let Some(cluster) = &self.cluster else { return false };

@@ -78,8 +78,8 @@ struct InMemory {
 }
 
 impl InMemory {
-    /// Returns everything that one worker needs in order to run. The worker starts without a saved `state`,
-    /// and without a `dead` message, which is one that it has given up on but will see again.
+    /// Returns everything that one worker needs in order to run. A new worker has saved no `state`, and has
+    /// dead-lettered no message (`dead`).
     fn setup<M: MessageType>(
         &self,
         settings: &Arc<Settings<M>>,
@@ -108,7 +108,7 @@ fn agent_error(agent: &str, problem: &str) -> Error {
 
 /// Fails if an agent uses `after`. This is for a stream that the user has opened: the order of consumers is
 /// an option for opening a stream, so the engine can no longer set it.
-fn refuse_after<M: MessageType>(agents: &[AgentOptions<M>]) -> Result<(), Error> {
+fn refuse_option_after<M: MessageType>(agents: &[AgentOptions<M>]) -> Result<(), Error> {
     let Some(agent) = agents.iter().find(|agent| !agent.settings.after.is_empty()) else { return Ok(()) };
     let problem = "`after` needs an engine that opens its own stream; use `durable` instead of `on`";
     Err(agent_error(&agent.settings.name, problem))
@@ -169,13 +169,13 @@ impl<M: MessageType> EngineBuilder<M> {
         if let Some((limits, hook)) = alerts {
             engine.alert_limits = limits;
             let probe = engine.probe();
-            // Nothing is ever sent on this channel. The thread stops when the engine drops `end`.
-            let (end, stops) = channel();
-            let watch = move || probe.watch(limits, hook, &stops);
+            // Nothing is ever sent on this channel. The thread stops when the engine drops the sender.
+            let (stop_on_drop, stop_signal) = channel();
+            let watch = move || probe.watch(limits, hook, &stop_signal);
             // This thread is never joined, because the user's hook might not return.
             background::spawn(thread::Builder::new().name("alerts".to_owned()), watch)
                 .map_err(Error::Thread)?;
-            engine.alerts = Some(end);
+            engine.alerts = Some(stop_on_drop);
         }
         Ok(engine)
     }
@@ -185,15 +185,15 @@ impl<M: MessageType> EngineBuilder<M> {
         let started = Instant::now();
         let has_order = self.settings().any(|agent| !agent.after.is_empty());
         let order = if has_order { Some(self.order(workers)) } else { None };
-        // `self.stream` holds the options for the stream. `ring` is the number of events that its queue
-        // holds.
+        // `self.stream` is the stream's `Options`. `ring` is the capacity of the stream's queue, in events.
         let ring = self.ring.unwrap_or(self.stream.ring);
         // `start` calls this function only if `durable` is set.
         let (log, codec) = self.durable.expect("checked before");
         let stream = match log {
             Log::Directory(directory) => Options { order, ring, ..self.stream }.open(directory)?,
             Log::Open(stream) => {
-                refuse_after(&self.agents)?;
+                // `order` can't be applied to a stream that is already open.
+                refuse_option_after(&self.agents)?;
                 stream
             }
         };
@@ -342,8 +342,8 @@ impl<M: MessageType> Engine<M> {
         Output::new(settings, self.publisher(), Arc::clone(shared))
     }
 
-    /// Starts a worker's thread, and waits until it has applied `place`, its affinity and priority. If that
-    /// fails, this returns the error, but the thread still calls `run`.
+    /// Starts a worker's thread, and waits until the thread has applied the affinity and priority in `place`.
+    /// If they can't be applied, this returns the error, but the thread still calls `run`.
     fn spawn(
         &mut self,
         shared: Arc<Shared>,
@@ -352,19 +352,19 @@ impl<M: MessageType> Engine<M> {
     ) -> Result<(), Error> {
         let name = shared.name.clone();
         self.agents.push(Arc::clone(&shared));
-        let (placed, result) = channel();
-        let run = move || {
+        let (report_placement, placement) = channel();
+        let place_and_run = move || {
             // The send can't fail, because `spawn` is waiting for this result.
-            let _ = placed.send(place.apply());
+            let _ = report_placement.send(place.apply());
             // Record which OS thread this is, so that the worker's status can show the thread's usage.
             shared.thread.begin();
             run();
         };
-        let thread = thread::Builder::new().name(name.clone()).spawn(run).map_err(Error::Thread)?;
+        let thread = thread::Builder::new().name(name.clone()).spawn(place_and_run).map_err(Error::Thread)?;
         self.threads.push(thread);
-        match result.recv() {
+        match placement.recv() {
             Ok(Err(error)) => Err(Error::Agent { agent: name, problem: error.to_string() }),
-            // `Err` means that the thread has ended without sending a result.
+            // An outer `Err` means that the thread has ended without sending a result.
             Ok(Ok(())) | Err(_) => Ok(()),
         }
     }

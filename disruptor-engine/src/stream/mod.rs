@@ -302,8 +302,8 @@ impl Stream {
             // consumers that are ahead of this stream's events, which would skip the new ones. If the
             // rollback can't be stored, it still holds in memory, and the consumers' next save stores it.
             let _ = self.core.adopt_history(self.next_sequence());
-            // Load the ids by which duplicate publishes are recognized. If this replica was copied after
-            // retention had removed events, it has their ids only in the notes that the leader has saved.
+            // Duplicate publishes are recognized by their ids, even after retention has removed the events. A
+            // replica that never had those events finds their ids only in the former leader's notes.
             self.core.load_kept_ids();
         }
         // Relaxed: the flag guards no other data, and `wake` orders it before the timers' next check.

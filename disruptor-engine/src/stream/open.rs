@@ -93,6 +93,7 @@ fn start_unavailable(
     let reason = error.to_string();
     core.set_unavailable(&reason);
     // With an error in place of its first writer, `supervise` recovers as it does after a failed write.
+    // `None`: this stream never goes idle, so it has no activity to track.
     let recover = |core: &Arc<StreamCore>| core.supervise(Err(reason), FIRST_EPOCH, None, Some(journal));
     core.spawn_threads(recover).inspect_err(|_| core.close())?;
     Ok(core)
@@ -104,19 +105,19 @@ fn load(options: Options, directory: PathBuf, tail: Tail) -> Result<Arc<StreamCo
     let parts = read_parts(&options, &directory, &tail)?;
     let Parts { next, committed, .. } = parts;
     let core = new_core(options, directory, tail, parts);
-    // Roll back the timers that are ahead of the journal's last event, and the consumers too, unless this is
-    // a standby.
+    // Roll back the timers and the consumers that are ahead of the journal's last event. A standby rolls back
+    // only its timers.
     core.open_history()?;
     if !may_be_truncated(&core, committed, next) {
-        // While there are timers, retention keeps the events that the timer file doesn't cover. A save of
-        // that file covers only the events that the timers know to be committed. Tell them now, because on a
-        // full disk there may be no further commit.
+        // Tell the timers now which events are committed: on a full disk there may be no next commit.
+        // Retention depends on this: while there are timers, it removes only events that the timer file
+        // covers, and that file covers only events that the timers know to be committed.
         core.timers.commit(committed);
     }
     // Load and save the ids that must outlive their events, before retention can remove those events.
     core.open_kept_ids();
-    // With shared retention, a note holds the first event to keep. The leader's proposal is *decided* only
-    // once it is replicated, which the note on the disk may never have been.
+    // With shared retention, the leader proposes in a note which events to keep. A proposal is *decided*, and
+    // lets events be removed, only once it is replicated. The note on this disk may never have got that far.
     let is_decided = false;
     core.load_retention(is_decided);
     core.update_retention();
@@ -210,7 +211,7 @@ fn new_core(options: Options, directory: PathBuf, tail: Tail, parts: Parts) -> A
 /// duplicates.
 fn restore(tail: &Tail, ids: &mut Ids, timers: &Timers) -> Result<(), Error> {
     let next = tail.durable();
-    // The stream remembers the ids of its last `window` events.
+    // The stream remembers the ids of its last `window` events. In a shorter stream, `ids_from` is negative.
     let ids_from = next - ids.window();
     // Start early enough for the timers too, but not before the oldest retained event. The timer file covers
     // only the events before `timers.saved()`.
@@ -261,6 +262,8 @@ impl StreamCore {
         match before {
             State::Open(queue) => queue.close(),
             State::Idle(idle) => self.close_idle(*idle),
+            // No other state has an open queue. If the stream's thread opens one later, `open_queue` sees
+            // `Closed`, and closes it.
             _ => {}
         }
         // Wake everything that waits on the stream, so that it notices the closing.

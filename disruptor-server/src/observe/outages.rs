@@ -110,11 +110,11 @@ impl LastCheck {
     /// Returns a replica's standing (its grace period, if it has one) as the last check left it.
     fn standing_of(&self, name: &str, now: Instant) -> Standing {
         let Some(standings) = &self.0 else { return Standing::Starting };
-        // A replica that the last check didn't know inherits the standing of the placeholder `CLUSTER`, which
-        // stood for it then. Otherwise, opening a replica during an outage of the cluster would hide that
-        // outage for a grace period. If there was no placeholder, the replica gets a full grace period.
+        // A new replica inherits the standing of `CLUSTER`, the placeholder for replicas that weren't known
+        // yet. With a fresh grace period, a replica that opens during the cluster's outage would hide it.
         match standings.get(name).or(standings.get(CLUSTER)) {
             Some(standing) => *standing,
+            // The replica is new, and the last check had no placeholder.
             None => Standing::Running(Grace { left: GRACE_TIME, has_problem: false, checked_at: now }),
         }
     }
@@ -128,8 +128,8 @@ pub(crate) struct Detector {
 
 impl Detector {
     /// Returns the current outages. A replicated pipeline's problem counts only after a grace period. That
-    /// period starts at the first call that sees the problem, so a clustered server calls this method
-    /// frequently.
+    /// period starts at the first call that sees the problem. To start it on time, a clustered server calls
+    /// this method frequently.
     pub(crate) fn look(&self, pipelines: &Pipelines, cluster: Option<&Cluster>) -> Outages {
         let replicated = cluster.map(replica_problems).unwrap_or_default();
         // The pipelines that aren't open, each with its reasons in one line.
@@ -137,7 +137,8 @@ impl Detector {
             (name, problems.iter().map(|problem| problem.text.as_str()).collect::<Vec<_>>().join("; "))
         });
         let mut outages = self.judge(replicated, unopened.collect(), Instant::now());
-        // Leaving the cluster isn't a handover, so that outage gets no grace period.
+        // A server that has begun to leave the cluster, or has left, is out at once. The grace period is
+        // meant for handovers.
         if let Some(cluster) = cluster
             && cluster.has_left()
             && let Some(reason) = cluster.problem()

@@ -42,8 +42,9 @@ impl Leading<'_> {
         Ok(())
     }
 
-    /// Begins to commit the notes that were gathered, once the whole backlog has reached the log. They then
-    /// wait in `logged_notes` until `commit` confirms them, which under `quorum` needs the standbys' acks.
+    /// Begins to commit the notes that were gathered, once the whole backlog has reached the log. This sends
+    /// no notes. It stores their count in `logged_notes`, with the log's last record. `commit` confirms them
+    /// at once or, under `quorum`, when a majority of the voters has that record.
     pub(super) async fn commit_gathered_notes(&mut self) -> Result<(), Error> {
         if self.logged_notes.is_some() {
             // Earlier notes still wait for their commit, so leave `logged_notes` as it is. Moving it to a
@@ -51,6 +52,7 @@ impl Leading<'_> {
             return Ok(());
         }
         let count = self.gathered_notes;
+        // Both are running totals. `sent_notes` counts the notes whose commit has already begun.
         let has_new_notes = count > self.sent_notes;
         if has_new_notes && self.is_backlog_in_log() {
             self.sent_notes = count;

@@ -63,8 +63,9 @@ pub(super) struct Takeover {
     not_before: Instant,
     /// Whether this node has let other nodes stand for election first since the last heartbeat.
     has_given_way: bool,
-    /// Whether this node has just confirmed that the log doesn't continue its history.
-    has_rechecked: bool,
+    /// Whether `recheck_log` has run since the last poll or heartbeat. If the replica is detached again after
+    /// that, the loss of the log counts as confirmed.
+    has_rechecked_log: bool,
 }
 
 impl Takeover {
@@ -88,7 +89,7 @@ impl Takeover {
             heard: Instant::now(),
             not_before: Instant::now(),
             has_given_way: false,
-            has_rechecked: false,
+            has_rechecked_log: false,
         }
     }
 
@@ -114,7 +115,8 @@ impl Takeover {
         }
     }
 
-    /// Notes that the log names `leader`, whose term `checkpoint` already has.
+    /// Updates the election state from a record that names `leader`. The record was already applied to
+    /// `checkpoint`, so the checkpoint's term is that leader's.
     fn note_leader(&mut self, leader: &Leader, checkpoint: &mut NatsCheckpoint, own_name: &str) {
         // This node has won if the term is the one for which it has last stood. It learns that here if the
         // response to its bid was lost.
@@ -123,8 +125,8 @@ impl Takeover {
             // This makes `checkpoint.is_leader()` true, even after a restart.
             checkpoint.won = checkpoint.term_id();
         }
-        // The log may also name this node for a term that it won before a restart. Compare the name too,
-        // because a clone of the leader's disk passes `is_leader`.
+        // `has_won` isn't enough here: the record may belong to a term that this node won before a restart.
+        // `is_leader` covers that case, but is also true on a clone of the leader's disk, so compare names.
         let is_this_node = checkpoint.is_leader() && leader.node == own_name;
         self.is_designated = is_this_node;
         if !is_this_node {
@@ -184,7 +186,8 @@ impl Standby<'_> {
         if never_had_leader {
             return Duration::ZERO;
         }
-        // If this node is designated, the previous leader has handed over, or was this node before a restart.
+        // A designated node has no leader to wait for: either the leader has handed over, or this node was
+        // the leader itself before it restarted.
         let is_leader_known_gone = self.takeover.is_designated || self.exited_leader().is_some();
         // A node that would rebuild the log still waits, so that the other replicas have time to start.
         let would_rebuild_log = self.is_detached;
@@ -255,7 +258,8 @@ impl Standby<'_> {
         if self.doubts_loss_of_log() {
             return Some(Obstacle::LogInDoubt);
         }
-        // If one machine led both the pipeline and the log, its failure would stop writes for seconds.
+        // Let the other nodes go first if the NATS server that leads the log runs on this machine. If one
+        // machine led both the pipeline and the log, its failure would stop writes for seconds.
         if self.may_give_way() && self.is_beside_log_leader().await {
             return Some(Obstacle::BesideLogLeader);
         }
@@ -285,7 +289,7 @@ impl Standby<'_> {
         // A detached replica suggests that NATS has lost the log. The exception is a replica that needs a
         // snapshot, which is detached even if the log is intact.
         let seems_lost = self.is_detached && !self.copy.checkpoint.needs_snapshot;
-        seems_lost && !self.takeover.has_rechecked
+        seems_lost && !self.takeover.has_rechecked_log
     }
 
     /// Whether this node may let the others stand for election first. It does so at most once after the
@@ -308,8 +312,8 @@ impl Standby<'_> {
         match obstacle {
             Obstacle::Ineligible => {
                 self.takeover.not_before = Instant::now() + RETRY_DELAY;
-                // Have the standby ask NATS for the log's last record. If NATS is down, that fails, and is
-                // the error to report.
+                // The leader may be silent because NATS is down. A check of the log then fails, so that the
+                // standby reports NATS's error.
                 self.must_check_log = true;
             }
             Obstacle::LacksEvents => {
@@ -330,7 +334,7 @@ impl Standby<'_> {
     fn recheck_log(&mut self) {
         self.is_detached = false;
         self.must_check_log = true;
-        self.takeover.has_rechecked = true;
+        self.takeover.has_rechecked_log = true;
     }
 
     /// Gives the other nodes a head start in the election.
@@ -357,10 +361,10 @@ impl Standby<'_> {
             // An ordinary bid must follow the last record that this replica has applied.
             LastRecord { number: self.copy.checkpoint.log, stamp: None }
         };
-        let candidate = self.show_candidate(is_rebuild);
+        let candidate = self.announce_candidate(is_rebuild);
         let lease = self.node.lease();
-        // Wait longer if the candidate needs many votes: those of a majority with `quorum` consistency, or
-        // else those of all voters for a rebuild.
+        // Wait longer if the candidate needs many votes. With a quorum, it needs a majority. Without one, it
+        // needs all voters if it rebuilds the log.
         let needs_many_votes = candidate.has_quorum() || is_rebuild;
         let timeout = if needs_many_votes { lease / 3 } else { lease / 15 };
         let responses = candidate.poll(&self.node.rpc, timeout).await;
@@ -385,7 +389,9 @@ impl Standby<'_> {
 
     /// Updates the response that this replica gives to the others' polls, and returns the replica as a
     /// candidate.
-    fn show_candidate(&mut self, is_rebuild: bool) -> Candidate {
+    fn announce_candidate(&mut self, is_rebuild: bool) -> Candidate {
+        // A rebuild is announced as a detached replica, even if it is forced and the log is intact.
+        // `new_term` later tells from this flag whether the term is a rebuild.
         let is_attached = !is_rebuild;
         Candidate {
             own: self.node.show(self.copy.checkpoint, self.copy.replica.next_sequence(), is_attached),
@@ -416,8 +422,8 @@ impl Standby<'_> {
         }
         // Whether or not this node wins, read the log afterwards to find out who leads.
         self.must_check_log = true;
-        // The next attempt must confirm a loss of the log again.
-        self.takeover.has_rechecked = false;
+        // If the log still seems lost at the next attempt, `doubts_loss_of_log` demands a new second look.
+        self.takeover.has_rechecked_log = false;
     }
 
     /// Decides from the result of its poll whether this node bids for leadership.
@@ -461,7 +467,8 @@ impl Standby<'_> {
         let checkpoint = &self.copy.checkpoint;
         match stamp.epoch.cmp(&Some(checkpoint.epoch())) {
             Ordering::Less => false,
-            // If this node has led the epoch, it has written the record itself.
+            // The record is from the checkpoint's epoch. If this node is that epoch's leader, it has written
+            // the record itself.
             Ordering::Equal => number > checkpoint.log && !checkpoint.is_leader(),
             Ordering::Greater => true,
         }
@@ -479,9 +486,8 @@ impl Standby<'_> {
     async fn bid(&mut self, term: Term, after: u64) -> Result<bool, Error> {
         // A designation lasts for only one bid.
         self.takeover.is_designated = false;
-        // With `quorum` consistency, a record's headers say up to where events are acknowledged (`promised`),
-        // and whether a majority has caught up with the term. No majority can have caught up with a term that
-        // is only beginning.
+        // With `quorum` consistency, the stamp carries a `Commit`. `next` is the end of the acknowledged
+        // events. `has_majority` is false, because no majority can have caught up with a new term yet.
         let commit = self.copy.is_quorum.then(|| Commit { next: self.copy.promised(), has_majority: false });
         let record = self.leader_record(&term)?;
         tracing::debug!(pipeline = self.node.name, epoch = term.ballot.epoch, term.is_rebuild, "taking over");
@@ -534,13 +540,13 @@ impl Standby<'_> {
         }
     }
 
-    /// Moves the checkpoint past this node's winning bid, which is the `record` that follows the record
-    /// `after`.
+    /// Moves the checkpoint past `record`, this node's winning bid. `after` is the number of the record that
+    /// precedes the bid.
     fn begin_own_term(&mut self, term: &Term, after: u64, record: &Record, stamp: &Stamp) {
         let checkpoint = &mut *self.copy.checkpoint;
-        // `accept` saves `checkpoint.log`, the number of the last applied record, by which later elections
-        // rank this replica. So call it before that number changes. The old leader stays until `advance_past`
-        // replaces it.
+        // `advance_past` below accepts the term too, but only after `checkpoint.log` has changed. Accept it
+        // first, because `accept` remembers that number, the last record that this replica has really
+        // applied, and later elections rank the replica by it. `advance_past` then sets the new leader.
         checkpoint.accept(checkpoint.leader.clone(), Some(term.clone()));
         // In a rebuild, the replica hasn't read the log up to `after`, so jump there.
         checkpoint.log = after;

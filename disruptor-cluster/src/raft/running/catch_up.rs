@@ -28,6 +28,8 @@ impl Replica {
             // Connect to the leader's replica, from which the stream is copied. `history` is the id of this
             // replica's Raft log, which each request for the copy must name.
             let Ok(origin) = self.origin(leader.member.disk, self.history()).await else { continue };
+            // A snapshot may have arrived during the waits above, so check only now. The loop ends once that
+            // snapshot has completed the replica.
             if self.has_got_snapshot() {
                 continue;
             }
@@ -41,8 +43,8 @@ impl Replica {
     /// instead ordered the replica to start again with an empty stream.
     async fn install_copy(&self, origin: &Origin) -> ControlFlow<()> {
         tracing::debug!(group = self.key.name, "finishing a catch-up without a snapshot");
-        // While `installing` is set, the replica refuses snapshots. Its value is the end of the leader's
-        // events, for reporting the lag. This stream's own end stands in until the copy learns the leader's.
+        // Set `installing`, so that the replica refuses snapshots during the copy. The sequence in it is for
+        // reporting the lag. It starts as this stream's end, and `copy_to` replaces it with the leader's end.
         self.machine.state().installing = Some(self.machine.stream.committed());
         let is_copied = origin.copy_to(&self.machine).await.is_ok();
         if is_copied {

@@ -152,10 +152,10 @@ impl Endpoint {
         let own = self.greeting(silence, is_peer_outdated);
         let (socket, peer) = exchange_greetings(opening, &own).await?;
         // Refuse a node of another cluster, and this node itself or a clone of it.
-        self.check(&peer)?;
+        self.check_cluster_and_id(&peer)?;
         self.check_disks(&own, &peer)?;
-        // Record that the peer has found nothing wrong with this node's disk. A node that suspects its disk
-        // to be a copy needs this from all voters, to keep its id.
+        // The peer has found nothing wrong with this node's disk, so it *vouches* for the disk. A node that
+        // suspects its disk to be a copy keeps its id only if all voters vouch for it.
         self.identity.add_voucher(peer.lineage.disk);
         for address in &peer.known {
             self.add_address(address);
@@ -187,9 +187,9 @@ impl Endpoint {
         own.lineage.disk != self.identity.id()
     }
 
-    /// Fails if the peer belongs to another cluster, or has the id of this disk. If two servers share the id,
-    /// and this disk is known to be a copy, it takes a new id.
-    fn check(&self, peer: &Greeting) -> io::Result<()> {
+    /// Fails if the peer belongs to another cluster, or has the id of this node's disk. In the second case,
+    /// this disk also takes a new id if the peer is another server and this disk is known to be the copy.
+    fn check_cluster_and_id(&self, peer: &Greeting) -> io::Result<()> {
         if peer.cluster != self.settings.cluster {
             let reason = format!("it belongs to the cluster `{}`", peer.cluster.escape_debug());
             return Err(io::Error::new(ErrorKind::InvalidData, reason));
@@ -310,7 +310,7 @@ impl Endpoint {
         let mut socket = socket.await?;
         let peer = read_greeting(&mut socket).await?;
         let max_silence = peer.timeout.max(self.settings.lease);
-        if let Err(refusal) = self.check(&peer) {
+        if let Err(refusal) = self.check_cluster_and_id(&peer) {
             // Even a peer that is refused gets a greeting, from which it learns why.
             let is_peer_outdated = false;
             let own = self.greeting(max_silence, is_peer_outdated);

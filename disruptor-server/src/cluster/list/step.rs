@@ -109,13 +109,14 @@ impl Facts<'_> {
         let newer = if own.changed_micros > listed.changed_micros { own } else { listed };
         let mut merged = newer.clone();
         merged.has_events = own.has_events || listed.has_events;
-        // Keep the list's fingerprints, and add those that this server knows.
+        // Start from the list's fingerprints, whichever entry is newer.
         merged.fingerprints.clone_from(&listed.fingerprints);
         if self.is_legacy {
-            // An earlier release wrote the list's entry. With added fingerprints, this server would rewrite
-            // the entry, which would hide that such a release still runs.
+            // An earlier release wrote the list's entry, so add no fingerprints. `step_with_replica` rewrites
+            // an entry that differs from `merged`, which would hide that such a release still runs.
             return merged;
         }
+        // Add the fingerprints in this server's entry, and those of its current secrets.
         merged.fingerprints.extend(own.fingerprints.union(self.fingerprints).cloned());
         merged
     }

@@ -122,13 +122,14 @@ impl Repairer {
         // kept.
         let first = stream.first_sequence().ok();
         if !self.close(cluster, outputs)? {
+            // Another thread has opened the outputs anew, or the server has stopped.
             return Ok(());
         }
         // The service can write outputs until the stream is closed, so read the stream's end only now.
         let is_empty = Some(stream.next_sequence()) == first;
         drop(stream);
-        // Even an empty stream is renamed first. A journal that a crash has left half removed would count as
-        // damaged.
+        // Move even an empty stream aside before removing it. A crash during a removal in place could leave
+        // half a journal, which would count as damaged.
         let aside = move_aside(&directory)?;
         if is_empty {
             fs::remove_dir_all(aside)?;

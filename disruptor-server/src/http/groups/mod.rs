@@ -90,7 +90,7 @@ pub(super) async fn change<T: Send + 'static>(
     let permit = Arc::clone(&hosted.group_threads).acquire_owned().await;
     let service_log = find_service_log(app, &hosted)?;
     let run = move || {
-        // The thread owns the permit, because it goes on even if the request is cancelled.
+        // The thread keeps running even if the request is cancelled, so the thread owns the permit.
         let _permit = permit;
         let result = change(&hosted)?;
         // The groups of a service's outputs are replicated through the service's log. Only they need this
@@ -139,7 +139,7 @@ pub(crate) async fn maintain(pipelines: Weak<Pipelines>) {
         tokio::time::sleep(MAINTENANCE_INTERVAL).await;
         let Some(pipelines) = pipelines.upgrade() else { return };
         let maintain = move || {
-            // Weak references let a pipeline close while the groups of other pipelines are maintained.
+            // Hold each pipeline only during its own turn, so that the others can close meanwhile.
             let all: Vec<_> = pipelines.list().iter().map(Arc::downgrade).collect();
             // Skip the outputs of services that another server leads, because their groups run on that
             // server.
@@ -221,6 +221,8 @@ fn create_or_update(
             // An existing group keeps its progress, so `create_group` ignores this start.
             (StatusCode::OK, Start::First)
         }
+        // The group doesn't exist, or can't be read. `create_group` loads it again, and reports a lasting
+        // error.
         Err(_) => (StatusCode::CREATED, resolve(stream, start)?),
     };
     let group = stream.create_group(name, options, start)?;
