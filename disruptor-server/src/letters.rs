@@ -149,10 +149,10 @@ struct Note {
     stored: Vec<u8>,
     /// The note's version in the stream at that time.
     version: Option<u64>,
-    letters: ByEvent<Settlement>,
+    settlements: ByEvent<Settlement>,
     /// Whether this note may contain settlements from an earlier version's file that aren't saved in the
     /// stream yet.
-    has_unsaved: bool,
+    has_unsaved_from_file: bool,
 }
 
 fn note_index(event: Sequence) -> usize {
@@ -196,12 +196,12 @@ fn covers(scope: &str, letter_scope: &str) -> bool {
 }
 
 impl Note {
-    /// Saves the note with these new lines. Their settlements must already be in `self.letters`.
+    /// Saves the note with these new lines. Their settlements must already be in `self.settlements`.
     fn save(&mut self, stream: &Stream, index: usize, lines: &str) -> io::Result<()> {
-        if self.has_unsaved {
-            // The stored text may lack more than the new lines, so write all settlements anew.
+        if self.has_unsaved_from_file {
+            // `stored` may also lack the settlements from an earlier version's file, so write all lines anew.
             self.stored = self.all_lines().into_bytes();
-            self.has_unsaved = false;
+            self.has_unsaved_from_file = false;
         } else {
             self.stored.extend(lines.as_bytes());
         }
@@ -211,7 +211,7 @@ impl Note {
     /// Returns the lines for all settlements of this note.
     fn all_lines(&self) -> String {
         let mut text = String::new();
-        for (scope, events) in &self.letters {
+        for (scope, events) in &self.settlements {
             for (subject, settlement) in events {
                 write_line(&mut text, scope, *subject, *settlement);
             }
@@ -277,7 +277,7 @@ impl Known {
         let Some(settlement) = old_file.find(letter) else { return };
         let sequence = letter.event.sequence;
         self.add(letter.consumer, Subject { sequence, time: None }, settlement);
-        self.notes[note_index(sequence)].has_unsaved = true;
+        self.notes[note_index(sequence)].has_unsaved_from_file = true;
     }
 
     /// Returns what was done about a letter, if anything. If several settlements apply, the order is: a
@@ -306,7 +306,7 @@ impl Known {
     /// Returns the settlement that one scope has for a letter's event.
     fn find_in(&self, scope: &str, letter: &DeadLetter<'_>) -> Option<Settlement> {
         let EventId { sequence, time } = EventId::of(letter);
-        let events = self.notes[note_index(sequence)].letters.get(scope)?;
+        let events = self.notes[note_index(sequence)].settlements.get(scope)?;
         if let Some(settlement) = events.get(&Subject { sequence, time: Some(time) }) {
             return Some(*settlement);
         }
@@ -317,7 +317,8 @@ impl Known {
 
     /// Records a settlement in memory, and removes the letters that it covers from the open letters.
     fn add(&mut self, scope: &str, subject: Subject, settlement: Settlement) {
-        let events = self.notes[note_index(subject.sequence)].letters.entry(scope.to_owned()).or_default();
+        let note = &mut self.notes[note_index(subject.sequence)];
+        let events = note.settlements.entry(scope.to_owned()).or_default();
         // A resend replaces any earlier settlement, but a dismissal replaces none: a dismissed dead letter
         // can still be resent, but a resent one can't be dismissed.
         let comes_too_late = settlement == Settlement::Dismissed && events.contains_key(&subject);
@@ -506,12 +507,13 @@ impl Settled {
         let mut guard = self.current(&letters)?;
         let known = guard.as_mut().expect("it was just read");
         for (index, note) in known.notes.iter_mut().enumerate() {
-            // With `has_unsaved`, `save` writes all of the note's settlements, so it needs no new lines.
-            if note.has_unsaved
+            // `current` has loaded the file and marked the notes that get settlements from it. `save` writes
+            // such a note in full, so it needs no new lines.
+            if note.has_unsaved_from_file
                 && let Err(error) = note.save(&self.stream, index, "")
             {
-                // `save` has already cleared `has_unsaved`. Drop the cache, so that the next call reads the
-                // file again.
+                // `save` clears the mark even if it fails. Drop the cache, so that the next call reads the
+                // file again, and marks the note again.
                 *guard = None;
                 return Err(error);
             }

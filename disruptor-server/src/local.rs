@@ -91,7 +91,8 @@ fn read_stdin_by_default(definitions: &mut [Definition]) {
     }
 }
 
-/// Starts each pipeline before the pipelines that publish to it, and returns them in that order.
+/// Starts the pipelines, and returns them in the order of starting. A pipeline starts only after its
+/// *targets*, the pipelines to which it publishes.
 fn start_pipelines(
     mut waiting: Vec<Definition>,
     data: &Path,

@@ -96,7 +96,7 @@ where
         }
         // There are no bytes for hyper: the client has closed or is idle, or the server stops.
         Ending::HandOver => {}
-        // An error means that the client has disconnected.
+        // Ignore an error of `shutdown`, which means that the client has disconnected.
         Ending::Close => drop(path.stream.shutdown().await),
         Ending::Drop => return Rest::Nothing,
     }
@@ -138,29 +138,29 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> FastPath<'a, S> {
                 return Poll::Pending;
             }
             let was_full = !self.output.has_room();
-            // `is_sent` means that the output is empty. Otherwise the socket is full.
-            let is_sent = match self.output.poll_send(self.stream, context) {
+            let is_output_empty = match self.output.poll_send(self.stream, context) {
                 Poll::Ready(Ok(())) if !self.output.is_last => true,
+                // The socket is full.
                 Poll::Pending => false,
                 // The last response before a shutdown is sent, or a write error shows that the client has
                 // disconnected.
                 Poll::Ready(_) => return Poll::Ready(Ending::Close),
             };
             // Further requests may start after a response, and further responses may fit after a write.
-            let has_made_room = was_full && is_sent;
+            let has_made_room = was_full && is_output_empty;
             if has_responses || has_made_room {
                 continue;
             }
-            // The client is waiting for the server, so no deadline applies. The oldest request wakes this
-            // task.
-            if is_sent && !self.queue.is_empty() {
+            // If requests are still in flight, the client is waiting for the server, so no deadline applies.
+            // The oldest request wakes this task.
+            if is_output_empty && !self.queue.is_empty() {
                 return Poll::Pending;
             }
             // `has_ended` means that the client has closed, or that its next request needs hyper.
-            if is_sent && (self.input.has_ended || self.app.is_stopping()) {
+            if is_output_empty && (self.input.has_ended || self.app.is_stopping()) {
                 return Poll::Ready(Ending::HandOver);
             }
-            return self.poll_deadline(is_sent, context);
+            return self.poll_deadline(is_output_empty, context);
         }
     }
 
@@ -178,9 +178,8 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> FastPath<'a, S> {
             // `input.next` holds a parsed request that had to wait. Without one, get a request from the
             // input.
             if self.input.next.is_none() {
-                // If the last parsed request is logged, it has passed all checks, so later calls with its
-                // head may skip them. Each parsed request has been started, so `logged` belongs to the last
-                // one.
+                // No parsed request is waiting, so `logged` is about the newest request. If that is logged,
+                // it has passed all checks, and later calls with the same head may skip them.
                 if self.logged.get() {
                     self.repeats.confirm();
                 }
@@ -203,7 +202,8 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> FastPath<'a, S> {
                     gather.count_request();
                     continue;
                 }
-                // Copy the head before `parse` removes it from the buffer. `confirm` above accepts it later.
+                // Propose this request's head for the shortcut. A later pass confirms the head, once the
+                // request is logged. Copy the head first, because `parse` removes it from the buffer.
                 let head = Repeats::head_of(app, &self.input.read);
                 self.input.parse();
                 self.repeats.propose(if self.input.next.is_some() { head } else { None });
@@ -250,24 +250,26 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> FastPath<'a, S> {
             // During a shutdown, the last outstanding response says `connection: close`, and ends the
             // connection.
             self.output.is_last = self.queue.is_empty() && self.app.is_stopping();
-            // The time only decides whether the cached `date` header is renewed.
+            // `last_request` stands in for the current time, which `push` needs only to decide whether to
+            // renew the cached `date` header.
             self.output.push(response, self.last_request);
             has_responses = true;
         }
         has_responses
     }
 
-    /// Ends the fast path if the client takes too long. If all responses are sent (`is_sent`), the deadline
-    /// is for the next request. Otherwise it is for reading the responses.
+    /// Ends the fast path if the client takes too long to send its next request or, while the output isn't
+    /// empty, to read its responses.
     #[inline]
-    fn poll_deadline(&mut self, is_sent: bool, context: &mut Context<'_>) -> Poll<Ending> {
+    fn poll_deadline(&mut self, is_output_empty: bool, context: &mut Context<'_>) -> Poll<Ending> {
         let mut deadline = self.last_request + self.pause;
-        // If a part of a request has arrived, the deadline is `MAX_INCOMPLETE_TIME`, after which hyper takes
+        // If a part of a request has arrived, wait only `MAX_INCOMPLETE_TIME` for the rest. Hyper then takes
         // over.
-        if is_sent && !self.input.read.is_empty() {
-            // A time from before the last request belongs to an earlier incomplete request.
+        if is_output_empty && !self.input.read.is_empty() {
+            // Discard `incomplete_since` if it is left over from a request that has started by now.
             self.incomplete_since.take_if(|since| *since < self.last_request);
             deadline = *self.incomplete_since.get_or_insert_with(Instant::now) + MAX_INCOMPLETE_TIME;
+            // The loop below can only postpone the timer, so bring it forward here.
             if self.timer.deadline().into_std() > deadline {
                 self.timer.as_mut().reset(deadline.into());
             }
@@ -277,7 +279,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> FastPath<'a, S> {
         // left.
         while self.timer.as_mut().poll(context).is_ready() {
             if Instant::now() >= deadline {
-                return Poll::Ready(if is_sent { Ending::HandOver } else { Ending::Drop });
+                return Poll::Ready(if is_output_empty { Ending::HandOver } else { Ending::Drop });
             }
             self.timer.as_mut().reset(deadline.into());
         }
@@ -297,13 +299,13 @@ enum Ending {
 /// Whether a request reads what the requests before it have written, and so must wait for their responses.
 fn needs_earlier_results(request: &Request<Bytes>) -> bool {
     let is_query = matches!(find_route(request.uri().path()), Some(Target { route: Route::Query(_), .. }));
-    // The response to a request without events names the last committed event. A body may have no events if
-    // it has only white space and brackets, such as `[]`.
-    let may_be_empty = !request.body().iter().any(|byte| byte.is_ascii_graphic() && !b"[]".contains(byte));
-    // A compressed body may have no events either, and the condition in `If-Match` is about the last event.
-    is_query
-        || may_be_empty
-        || [IF_MATCH, CONTENT_ENCODING].iter().any(|it| request.headers().contains_key(it))
+    // The condition in `If-Match` is about the last event.
+    let is_conditional = || request.headers().contains_key(IF_MATCH);
+    // A request without events must wait, because its response names the last committed event. A body might
+    // have no events if it is compressed, or has only white space and brackets, such as `[]`.
+    let is_compressed = || request.headers().contains_key(CONTENT_ENCODING);
+    let looks_empty = !request.body().iter().any(|byte| byte.is_ascii_graphic() && !b"[]".contains(byte));
+    is_query || looks_empty || is_conditional() || is_compressed()
 }
 
 /// Passes a request to its handler, in place of the router.

@@ -30,6 +30,7 @@ const WARNING_DELAY: Duration = Duration::from_secs(3);
 /// Waits for processes that run all the stages that this process doesn't run, and gives `wiring` the links to
 /// them. Meanwhile, the status shows the missing stages.
 pub(super) fn gather<D: Declaration>(shared: &Arc<Shared<D>>, wiring: &mut Wiring<D>) -> Result<(), Failure> {
+    // Without a directory, this process runs all stages. `Places::check` rejects any other configuration.
     let Some(directory) = shared.config.directory.as_deref() else { return Ok(()) };
     // `elsewhere` lists the stages that other processes must run.
     if wiring.elsewhere.is_empty() {
@@ -96,7 +97,7 @@ fn cannot_listen(directory: &Path, error: io::Error) -> Failure {
 /// attached. A ring to which all stages have attached removes itself.
 pub(super) fn remove_ring(config: &Config) {
     let Some(directory) = config.directory.as_deref() else { return };
-    // A ring has one of two names, depending on whether an earlier run was still going on beside its run.
+    // Try both names that `gather` can give a ring: with a side run, and without one.
     for has_side_run in [false, true] {
         if let Ok(name) = ring_name(directory, has_side_run)
             && let Ok(ring) = disruptor_ipc::Ring::open(name)

@@ -147,16 +147,17 @@ impl Suspect {
         }
     }
 
-    /// Fails if the entry's result changes as real time passes. `result` replays the log as if it had begun
-    /// at the given time.
-    fn examine(&self, result: impl Fn(i64) -> Results) -> Result<(), Found> {
-        let flip_offset = self.find_flip_offset(&result);
+    /// Fails if the entry's result changes as real time passes. `replay_at` returns that result for a log
+    /// that begins at the given time.
+    fn examine(&self, replay_at: impl Fn(i64) -> Results) -> Result<(), Found> {
+        let flip_offset = self.find_flip_offset(&replay_at);
         for doublings in 0..MAX_MARGINS {
-            // Date the log `margin` after the flip. If a stage reads the real clock, the result is that of a
-            // log in the future for only `margin` longer, and then flips while this function waits.
+            // Date the log `margin` after the flip, so that it gives the future's result. If a stage reads
+            // the real clock, the date of the flip advances with that clock, and passes `start` once `margin`
+            // has elapsed. The same log then gives the past's result.
             let margin = PRECISION_NANOS << doublings;
             let start = now() + flip_offset + margin;
-            let before = result(start);
+            let before = replay_at(start);
             if self.is_like_past(&before) {
                 // The result has flipped already: on a slow machine, the replay may take longer than
                 // `margin`. Try a larger one. If none is large enough, nothing is proven, and the check
@@ -164,19 +165,19 @@ impl Suspect {
                 continue;
             }
             let deadline = Instant::now() + MAX_FLIP_DELAY + Duration::from_nanos(margin.unsigned_abs());
-            return self.wait_for_flip(&before, deadline, || result(start));
+            return self.wait_for_flip(&before, deadline, || replay_at(start));
         }
         Ok(())
     }
 
     /// Finds by bisection the date of the log at which the result flips. Returns a date just after that, as
-    /// an offset from the real clock. `result` replays the log as if it had begun at the given time.
-    fn find_flip_offset(&self, result: &impl Fn(i64) -> Results) -> i64 {
+    /// an offset from the real clock. `replay_at` is as in `examine`.
+    fn find_flip_offset(&self, replay_at: &impl Fn(i64) -> Results) -> i64 {
         let mut early = -EXTREME_NANOS;
         let mut late = EXTREME_NANOS;
         while late - early > PRECISION_NANOS {
             let middle = early.midpoint(late);
-            if self.is_like_past(&result(now() + middle)) {
+            if self.is_like_past(&replay_at(now() + middle)) {
                 early = middle;
             } else {
                 late = middle;

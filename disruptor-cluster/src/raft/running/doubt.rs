@@ -18,8 +18,8 @@ impl Node {
     /// copy may be outdated, and so may have forgotten votes or entries.
     ///
     /// The node loses its votes if the others have a leader. It keeps them if the others have no leader and
-    /// every voter vouches for it, as happens when all disks were moved at once. A voter vouches for the disk
-    /// if it has connected, and has seen no later state of that disk.
+    /// every voter vouches for its disk, as happens when all disks were moved at once. A voter vouches by
+    /// connecting to this node without having seen a later state of this node's disk.
     pub(crate) async fn settle_doubt(self: Arc<Self>) {
         let Endpoint { identity, peers, .. } = &*self.endpoint;
         let disk = identity.id();
@@ -43,7 +43,7 @@ impl Node {
                 vouched_since = None;
                 continue;
             }
-            // First give the other nodes time to elect a leader without this node.
+            // Before ending the doubt, give the other nodes time to elect a leader without this node.
             let vouched_for = vouched_since.get_or_insert_with(Instant::now).elapsed();
             if vouched_for >= ELECTION_TIME {
                 tracing::debug!(disk, "all voters vouch for this copied disk, so it keeps its votes");

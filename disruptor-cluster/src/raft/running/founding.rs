@@ -41,7 +41,8 @@ pub(super) fn undecidable(key: &Key) -> io::Error {
 async fn history_of_list(node: &Node, own: &Standing) -> io::Result<History> {
     // `lineage` is the history to which this replica belongs or has belonged.
     if let Some(former) = own.lineage() {
-        // Keep the generation too. A higher one would supersede the list of a server that is absent now.
+        // The new history differs from the former only in its random `fork`. With a higher generation, it
+        // would supersede the list of a server that is absent now.
         return Ok(History::begin(former.cluster, former.generation));
     }
     // The former history is unknown, but the list's own records may still name the cluster.
@@ -80,8 +81,9 @@ impl Replica {
         // Count only the peers that the settings name. Otherwise two nodes that are joining a cluster could
         // found a second cluster together.
         let settings = &self.endpoint.settings;
-        let peers: Vec<_> =
+        let named_others: Vec<_> =
             others.iter().filter(|it| settings.peers.contains_key(&it.member.name)).cloned().collect();
+        // `settings.peers` includes this node, and so does `expected`.
         let expected = settings.bootstrap_expect.unwrap_or(settings.peers.len());
 
         // A node that could found a cluster alone first gives an existing cluster time to dial it.
@@ -93,9 +95,9 @@ impl Replica {
         // An empty list needs all of the expected nodes as founders.
         let needed = expected;
         let census = self.census(expected, needed, waited);
-        let Some(voters) = self.choose_founders(own, &peers, census)? else { return Ok(()) };
+        let Some(voters) = self.choose_founders(own, &named_others, census)? else { return Ok(()) };
         let history = history_of_list(node, own).await?;
-        self.begin(&Founding { history, voters }, own, &peers).await
+        self.begin(&Founding { history, voters }, own, &named_others).await
     }
 
     /// Waits until `DIAL_TIME` is over, and then makes the search for a leader repeat its survey at once.
@@ -129,7 +131,7 @@ impl Replica {
             return self.begin(&founding, own, others).await;
         }
         let list_voters = node.replica(&Key::REGISTRY)?.members().voting().count();
-        // An empty group needs this many founders.
+        // If all replicas are empty, a majority of the list's voters is enough to found the group.
         let majority = list_voters / 2 + 1;
         let census = self.census(list_voters, majority, waited);
         let Some(voters) = self.choose_founders(own, others, census)? else { return Ok(()) };
@@ -167,7 +169,8 @@ impl Replica {
             // All of the replicas are empty.
             Step::Together => others.iter().chain([own]).collect(),
             Step::Wait => return Ok(None),
-            // A pipeline doesn't fail at once, because the other nodes need time to open their replicas.
+            // Too few nodes have responded. For a pipeline, report that only after `PATIENCE`, because the
+            // other nodes need time to open their replicas.
             Step::Lacks(_) if census.waited < PATIENCE && self.key != Key::REGISTRY => return Ok(None),
             Step::Lacks(count) => {
                 return Err(io::Error::other(self.describe_lack(count, census, own, others)));
@@ -215,7 +218,7 @@ impl Replica {
         if !is_founder && best_other_rank.is_none() {
             return Err(io::Error::other(self.describe_absence(&self.members(), others)));
         }
-        // Leave it to one founder, so that they don't split their votes.
+        // Only one founder begins the log, so that the votes of the first election aren't split.
         let is_outranked = best_other_rank.is_some_and(|rank| rank > self.key.rank(own.member.disk));
         if !is_founder || is_outranked {
             return Ok(());

@@ -131,7 +131,8 @@ impl Healer {
     /// and open again. The repair happens in between, while the replica is closed.
     pub(crate) async fn await_cure(self, case: Case, replica: Arc<Replica>) {
         let mut attempts = Attempts { replica: &replica, backoff: SEARCH_BACKOFF, started: Instant::now() };
-        // There is no diagnosis if the checkpoint is gone. Reopen at once then, to get a new checkpoint.
+        // If the checkpoint is gone, there is no diagnosis, and no cure to wait for. Reopening then creates a
+        // new checkpoint.
         if let Some(diagnosis) = self.await_diagnosis(&case, &mut attempts).await {
             while self.find_cure(&case, &diagnosis).await.is_none() {
                 attempts.wait().await;
@@ -163,19 +164,19 @@ impl Healer {
     async fn find_cure(&self, case: &Case, diagnosis: &Diagnosis) -> Option<Cure> {
         let need = need_of(diagnosis);
         tracing::debug!(group = self.site.key.name, part = ?diagnosis.part, ?need, "looking for a cure");
-        let is_curable = need != Need::LastResort;
+        let may_have_lossless_cure = need != Need::LastResort;
         if let Some(cure) = self.find_lossless_cure(case, diagnosis, need).await {
             return Some(cure);
         }
         // No lossless cure is possible now. But a peer may soon write the missing data to its files, and can
         // then supply it, so wait a little before the last resort. Don't wait if the checkpoint is blank,
         // because the replica has then applied no entry.
-        let is_worth_waiting = is_curable && !diagnosis.checkpoint.is_blank();
+        let is_worth_waiting = may_have_lossless_cure && !diagnosis.checkpoint.is_blank();
         if is_worth_waiting && case.since.elapsed() < PATIENCE {
             return None;
         }
-        // A file that a crash may have torn is one of two copies. The stream uses the other copy, so there is
-        // no reason to give anything up.
+        // `may_be_torn` is set only for a file that the stream keeps in two copies. The stream uses the other
+        // copy, so such damage never needs the last resort.
         if case.damage.may_be_torn {
             return None;
         }
@@ -214,12 +215,12 @@ impl Healer {
         // Ask the other replicas for their state, without making them search for a leader.
         let prompts_leader_search = false;
         let others = self.endpoint.survey(&self.site.key, checkpoint.history, prompts_leader_search).await;
-        // It is allowed if the replica is new, and so has applied nothing. It is also allowed if the others
-        // can do without its vote: they have a leader that is ready, and a majority of its voters.
+        // Giving up needs no operator if this replica is new, and so has applied nothing. Nor does it if the
+        // others can do without this replica's vote: they have a ready leader, with a majority of voters.
         if checkpoint.is_blank() || is_dispensable(checkpoint.lineage(), &others) {
             return Some(Cure::GiveUp { is_recovery: false });
         }
-        // Otherwise an operator must have permitted it.
+        // Otherwise an operator must have permitted the loss. `is_recovery` stands for that permission.
         if !self.site.may_give_up() {
             return None;
         }
@@ -268,9 +269,9 @@ impl Healer {
         None
     }
 
-    /// Fetches a consumer's files from the first peer that isn't behind this replica: it must have applied
-    /// the last log entry that `checkpoint` has as applied. Returns `None` if no peer sends the files, or if
-    /// this replica has applied no entry.
+    /// Fetches a consumer's files from the first peer that isn't behind this replica. The request names the
+    /// last log entry that this replica has applied, and a peer sends the files only if it has applied that
+    /// entry too. Returns `None` if no peer sends the files, or if this replica has applied no entry.
     async fn fetch_files(&self, checkpoint: &Checkpoint, consumer: &str) -> Option<ConsumerFiles> {
         let wanted = Wanted::Consumer(consumer.to_owned(), checkpoint.applied.last?);
         for peer in self.endpoint.peers.all() {
@@ -298,8 +299,8 @@ impl Healer {
         let mut has_first = false;
         let mut has_last = false;
         for peer in self.endpoint.peers.all() {
-            // Each replica numbers its own dead letters. A peer's numbers fit only if both have the same
-            // letter at `end`, right after the gap.
+            // Each replica numbers its own dead letters. Trust a peer's numbers only if the peer and this
+            // replica have the same letter at `end`, right after the gap.
             if diagnosis.part == Part::DeadLetters && !self.has_same_letter(&peer, diagnosis, end).await {
                 continue;
             }

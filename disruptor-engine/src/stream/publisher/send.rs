@@ -46,8 +46,8 @@ impl Publisher {
         let new_key = key_after(key, duplicates);
         let new_digests = &digests[duplicates..];
         if !new_digests.is_empty() {
-            // Reserve memory for the new events' ids. If there is none, only ids that have expired may be
-            // evicted.
+            // Reserve memory for the new events' ids. If the budget has no room, this evicts expired ids, and
+            // fails if that frees nothing. The closure tells it which ids have expired.
             ids.make_room(|| core.end_of_id_window())?;
         }
         encoder.encode_with_key(new_key, messages.skip(duplicates), new_digests.len())?;
@@ -137,9 +137,9 @@ fn send_in_parts(
         let Sent { epoch, first } =
             inlet.with_queue(core, waits, previous, |queue| core.append_copy(queue, part, is_atomic))?;
         let part_events = part.ends.len();
-        // Add this part's ids to the stream's now, because the part may be stored even if a later one fails.
-        // If the journal loses the part, the journal's recovery waits for the lock that `ids` holds, and then
-        // removes these ids again.
+        // Record this part's ids now, because the part can be stored even if a later part fails. That is safe
+        // even if the journal loses the part: the journal's recovery waits for the lock that `ids` holds, and
+        // then removes the part's ids again.
         ids.add_part(sent_events..sent_events + part_events, first);
         sent_events += part_events;
         let end = first + part_events as Sequence;

@@ -84,9 +84,9 @@ pub(in crate::http) async fn publish_to_several(
         access.require_pipeline(&app, pipeline)?;
     }
     let (here, elsewhere) = decode_all(&app, &headers, &body, all, &mut memory).await?;
-    // Publish nothing unless every pipeline accepts the idempotency key. Ask the other leaders here, and
-    // `store_here` checks the local pipelines. A single pipeline needs no check in advance, because
-    // publishing checks the key too.
+    // Publish nothing unless every pipeline accepts the idempotency key. So ask the other leaders first.
+    // `store_here` then checks the local pipelines before it publishes. A single pipeline needs no check in
+    // advance, because publishing checks the key too.
     let has_several_pipelines = here.len() + elsewhere.len() > 1;
     if envelope.has_key() && has_several_pipelines {
         for remote in &elsewhere {
@@ -136,8 +136,8 @@ async fn store_here(envelope: &Envelope, here: &[Local]) -> Result<Stored, ApiEr
     let claims = claim_and_check_key(envelope, here).await?;
     let mut stored = Stored::default();
     for (Local { pipeline, hosted, events }, claim) in here.iter().zip(claims) {
-        // `store` waits for the commit. Its last argument could let the connection's next request start
-        // early, and does nothing here.
+        // `store` waits for the commit. Its last argument, `on_logged`, is a no-op here, so the connection's
+        // next request doesn't start early.
         let result = store(hosted, envelope, events, claim, &|| ()).await;
         let published = result.map_err(|failure| failure.stored_before(stored.events))?;
         stored.add(pipeline.clone(), published);
@@ -155,6 +155,7 @@ async fn claim_and_check_key<'a>(
     // All requests take their claims in name order, which avoids deadlocks between them.
     for Local { hosted, events, .. } in here {
         claims.push(envelope.claim(hosted).await);
+        // `events` is all that the request has for this pipeline, so no events come before them.
         let earlier_events = 0;
         envelope.check(hosted, events, earlier_events)?;
     }

@@ -65,8 +65,8 @@ impl Tail {
         content: &Content,
     ) -> Result<Self, Stop> {
         restore_decoder(&mut reading, options, known, entry, content)?;
-        // `events` counts the events before the position. `published` may be greater, and the events in
-        // between are then decoded but not published again.
+        // `events` counts the events before the position. `published` can be greater, for example if a
+        // restart has found later events in the stream. Those events are decoded, but not published again.
         reading.events = known.events;
         reading.published = known.published;
         let path = entry.path.clone();
@@ -179,10 +179,10 @@ fn restore_decoder(
     if known.consumed() == 0 {
         return Ok(());
     }
-    // `known` stores the position either as `offset`, at which a new decoder can resume, or as `replay`, the
-    // number of bytes that it must decode again. The greater one counts. A CSV file is always decoded from
-    // its start.
+    // The position is the greater of two fields: `offset`, at which a new decoder can resume, and `replay`,
+    // the number of bytes that a new decoder must decode again.
     let is_stored_as_offset = known.offset >= known.replay;
+    // A CSV file is always decoded from its start.
     let can_skip = is_stored_as_offset && options.format != Format::Csv;
     // Skipping needs the stored checksum, because only decoding would compute it again.
     if can_skip && let Some(checksum) = known.checksum {

@@ -202,7 +202,6 @@ impl Alerts {
 
     /// Applies all rules to an observation. `overrides` replaces some of the default limits.
     fn find(&self, observed: &Observed, overrides: &AlertOverrides, now: SystemTime) -> Vec<Finding> {
-        // `of(name)` sets the pipeline that a finding is about.
         let mut found = Vec::new();
         found.extend(observed.space.and_then(rules::disk));
         found.extend(observed.limits.iter().filter_map(rules::system_limit));
@@ -215,6 +214,7 @@ impl Alerts {
         found.extend(observed.outages.0.iter().filter_map(|(name, outage)| rules::outage(name, outage)));
         found.extend(observed.scrubs.iter().flat_map(|(name, record)| rules::files(name, record)));
         found.extend(observed.warnings.iter().map(|(name, text)| rules::warning(name.as_deref(), text)));
+        // `of(name)` sets the pipeline that a finding is about.
         found.extend(observed.moved_aside.iter().map(|(name, path)| rules::moved_aside(path).of(name)));
         found.extend(observed.letters.iter().map(|(name, letters)| rules::dead(letters).of(name)));
         for (name, reason) in &observed.unreadable_letters {
@@ -316,6 +316,7 @@ impl Alerts {
             build!(Alert { since, ..finding.alert })
         };
         let mut alerts: Vec<_> = found.into_iter().map(alert).collect();
+        // `Critical` is the first variant of the levels, so it sorts first.
         alerts.sort_by(|a, b| (a.level, a.kind, &a.pipeline).cmp(&(b.level, b.kind, &b.pipeline)));
         alerts
     }

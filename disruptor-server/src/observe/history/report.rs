@@ -34,8 +34,8 @@ impl Frame {
         // The oldest points are left out if they don't fill a step.
         let steps = stored_in_span / stored_per_step;
 
-        // `now` is the number of the last point in the hourly series. One point of the daily series spans
-        // `MERGED_POINTS` of those.
+        // `history.now` is the number of the last point in the hourly series. One point of the daily series
+        // spans `MERGED_POINTS` points of the hourly series.
         let last_stored = if span == Span::Day { history.now / MERGED_POINTS } else { history.now };
         let first_stored = (last_stored + 1).saturating_sub(steps * stored_per_step);
         Self { span, first_stored, stored_per_step, steps }
