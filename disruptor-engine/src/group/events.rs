@@ -90,10 +90,11 @@ fn load_nearby(consumer: &mut Consumer, sequence: Sequence) -> Result<(), Consum
     while is_shortly_after(&consumer.batch, sequence) {
         let next = consumer.batch.end();
         if load(consumer, next).is_err() {
+            // The error concerns a batch in between, and the wanted event might still be readable.
             break;
         }
     }
-    // Unless the loop has reached the event, this searches for it after all.
+    // This returns at once if the loop has reached the event. Otherwise it searches the journal.
     load(consumer, sequence)
 }
 
@@ -133,7 +134,8 @@ impl Events {
         Ok(&self.cache[&end])
     }
 
-    /// Returns a batch that contains a committed event which the group reads again.
+    /// Returns a batch that contains this event, which must be committed. It is for an event that the group
+    /// has read before, such as one that is redelivered. `new_batch` is for the first reading.
     #[inline]
     pub(super) fn batch(&mut self, sequence: Sequence) -> Result<&Arc<Batch>, ConsumeError> {
         if self.ahead.batch.get(sequence).is_some() {
@@ -239,14 +241,14 @@ impl Events {
         self.memory.try_resize(self.cached_bytes.next_multiple_of(RESERVATION_STEP_BYTES))
     }
 
-    /// Drops the batches that end at or before `position`, below which all events are finished.
+    /// Drops the batches that end at or before `position`. The group has finished all events below it.
     pub(super) fn forget_before(&mut self, position: Sequence) {
         // A batch's key in the cache is its end.
         while let Some(oldest) = self.cache.first_entry().filter(|oldest| *oldest.key() <= position) {
             self.cached_bytes -= oldest.remove().held_bytes();
         }
-        // Each consumer also holds its last batch. The memory budget counts only the cache, so drop that
-        // batch too if it is large.
+        // `ahead` and `behind` each keep their last batch in memory, but the memory budget counts only the
+        // cache. So drop such a batch too, if it is large and finished.
         for consumer in [&mut self.ahead, &mut self.behind] {
             let is_large = consumer.batch.held_bytes() > MAX_CACHE_BYTES / 8;
             if is_large && consumer.batch.end() <= position {

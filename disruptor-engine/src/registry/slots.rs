@@ -52,8 +52,8 @@ impl Slots {
         };
         match decode(&bytes) {
             Some(save) => Ok(Some(save.contents.to_vec())),
-            // No file is intact, so `current` is file 0. The first save goes to file 1, so an empty file 0
-            // means that nothing was saved, or that the first save was torn.
+            // With `writes == 0`, neither file is intact, and `bytes` are those of file 0. The first save
+            // goes to file 1. So an empty file 0 means that nothing was saved, or the first save was torn.
             None if self.writes == 0 && bytes.is_empty() => Ok(None),
             None => Err(Error::Damaged { path: current, reason: "its checksum is wrong" }),
         }
@@ -91,7 +91,7 @@ impl Slots {
 pub(super) fn find_lost(files: [&[u8]; 2]) -> Option<usize> {
     // An empty or damaged file has no counter.
     match files.map(decode_counter) {
-        // Once there was a second save, both files must be intact.
+        // The first save goes to file 1, and the second to file 0. From then on, both files must be intact.
         [Some(writes), None] if writes > 1 => Some(1),
         [None, Some(writes)] if writes > 1 => Some(0),
         // File 0 is written only after a complete save to file 1. So if it has bytes, a save has been lost.

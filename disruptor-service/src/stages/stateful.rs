@@ -82,8 +82,8 @@ impl<S: State> Stateful<S> {
         // At the first slot of a batch, the state is still parked.
         let mut state = self.state.take().unwrap_or_else(|| self.unpark());
         self.context.header = *header;
-        // A scheduled call may arrive before any timer is due here. `fire_timers` also removes that call's
-        // timer.
+        // A scheduled call needs `fire_timers` even if no timer is due, because that function also removes
+        // the call's own timer.
         if self.reaches_timer(header) || header.has(Header::SCHEDULED) {
             self.fire_timers(&mut state)?;
         }
@@ -126,13 +126,13 @@ impl<S: State> Stateful<S> {
         Ok(())
     }
 
-    /// Passes over a call that belongs to another worker of the shard. If this worker has scheduled that
-    /// call, the call's timer is removed.
+    /// Passes over a call that belongs to another worker of the shard.
     #[inline(always)]
     pub fn pass(&mut self, header: &Header, end_of_batch: bool) -> HandlerResult {
         if header.has(Header::SCHEDULED) {
             self.context.header = *header;
-            // Remove the timer, and show the other threads which timer is due next.
+            // The worker that handles a scheduled call needn't be the one that has scheduled it. If this
+            // worker has, remove the call's timer, and show the other threads which timer is due next.
             self.arrive();
             self.pass_on_changes(FailureKind::Input)?;
         }
@@ -154,9 +154,10 @@ impl<S: State> Stateful<S> {
         port.busy_nanos.set(port.busy_nanos.get().saturating_add(batch_nanos));
         // This also runs the queries that were queued during the batch.
         port.desk.park(state, sequence);
-        // `context.header` is the last slot that this worker has handled. A call may have changed the state,
-        // and with it any data that the initial state shares.
-        if self.context.header.is_call() {
+        // If clones of the state share data, a call that changes the live state changes the initial state
+        // too. So look for that change after calls.
+        let was_last_slot_a_call = self.context.header.is_call();
+        if was_last_slot_a_call {
             self.watch_initial_state();
         }
     }
@@ -224,12 +225,12 @@ impl<S: State> Stateful<S> {
         self.pass_on_changes(FailureKind::Input)
     }
 
-    /// Sets the time that this worker's handlers see for the current entry. That time never goes back, and is
-    /// at least the due time of the worker's own scheduled call, if the entry is one.
+    /// Sets the time that this worker's handlers see for the current entry. That time never goes back.
+    /// `own_call_due` is `Some` if the entry is a call that this worker has scheduled.
     #[inline]
     fn advance_time(&mut self, entry_time: u64, own_call_due: Option<u64>) {
-        // `reachable_time` stops just before the due time of a scheduled call that hasn't arrived. `clock` is
-        // the latest time that was recorded for this worker.
+        // The time stops just before the next scheduled call is due, so that the worker sees that call before
+        // any later time. `clock` is the latest time that was recorded for this worker.
         let mut time = self.reachable_time(entry_time).max(self.context.timers.clock);
         if let Some(due) = own_call_due {
             time = time.max(due);
@@ -348,9 +349,9 @@ impl<S: State> Stateful<S> {
     fn stop_at_unstorable(&self, kind: FailureKind, reason: String) -> BoxError {
         let header = &self.context.header;
         let is_clients_call = kind == FailureKind::Input && header.has(Header::FROM_CLIENT);
-        // A failure that is a refusal lets the leader skip the client's call without an operator. An entry
-        // that lacks `STRICT` was answered by an earlier release, which didn't check that outputs can be
-        // decoded. Such a call is never refused.
+        // With `is_refusal`, the leader skips the client's call by itself, and needs no operator. A call
+        // without `STRICT` must not be skipped like that: an earlier release has already answered it, without
+        // checking that its outputs can be decoded.
         let is_refusal = is_clients_call && header.has(Header::STRICT);
         stop(&self.ports, Failure { is_refusal, ..self.failure(kind, reason) })
     }
@@ -367,14 +368,15 @@ impl<S: State> Stateful<S> {
              `context.schedule`",
             type_name::<S>()
         );
-        let has_always_had_check = header.has(Header::ALL_STRICT);
-        if has_always_had_check {
+        // An entry is *strict* unless it was written by an earlier release, which allowed such timers.
+        let is_whole_log_strict = header.has(Header::ALL_STRICT);
+        if is_whole_log_strict {
             return Err(stop(&self.ports, self.failure(kind, reason)));
         }
         // The service has been running with such timers, so it continues. Warn only for the entries that were
-        // written since the upgrade, which have the flag `STRICT`.
-        let is_new_entry = header.has(Header::STRICT);
-        if is_new_entry {
+        // written since the upgrade.
+        let is_entry_strict = header.has(Header::STRICT);
+        if is_entry_strict {
             self.ports.warn(Warning { stage: Some(name.to_owned()), reason, count: 1 });
         }
         Ok(())

@@ -56,7 +56,7 @@ impl Leading<'_> {
     /// Reads back which in-flight records reached the log, and prepares to resend the others. Returns whether
     /// this node still leads.
     async fn read_back(&mut self) -> Result<bool, Error> {
-        // The log must still have every record up to the checkpoint. `Error::Log` says that it doesn't.
+        // Fail if the log no longer has every record up to the checkpoint.
         let end = self.log.check(self.checkpoint).await?.ok_or_else(leaderless)?;
         if !end.is_intact {
             return Err(Error::Log);
@@ -83,29 +83,31 @@ impl Leading<'_> {
     /// Whether the log's next record shows that another node has taken over, or that this node has stepped
     /// down.
     fn ends_leadership(&self, record: &Record, stamp: &Stamp) -> bool {
-        // This node begins new epochs too. It recognises their first records by its own term in the stamp.
+        // A new epoch means a takeover, unless this node has begun it. Only an epoch's first record has a
+        // term in its stamp, and that term shows who has begun the epoch.
         let begins_own_epoch = stamp.term().is_some_and(|it| it.id == self.term.id);
         let is_from_later_epoch = stamp.epoch.is_some_and(|epoch| epoch > self.checkpoint.epoch());
         if is_from_later_epoch && !begins_own_epoch {
             return true;
         }
         match record {
-            // Such a record begins an epoch.
+            // This record begins an epoch, whichever epoch its stamp names.
             Record::Leader(_) => !begins_own_epoch,
-            // This node has stepped down, unless the record is invalid.
+            // This node has stepped down, if the record `counts`: that is, if it is valid.
             Record::Handover { .. } => self.checkpoint.counts(record, stamp),
             _ => false,
         }
     }
 
-    /// Moves the checkpoint past the log's next record. Fails if the record is valid, but its stamp doesn't
-    /// have the checksum of the record that this node has read before it.
+    /// Moves the checkpoint past the log's next record, which `read_back` has read.
     fn pass_reread_record(&mut self, record: &Record, stamp: &Stamp) -> Result<(), Error> {
         let is_valid = self.checkpoint.counts(record, stamp);
         if !is_valid {
             self.checkpoint.skip();
             return Ok(());
         }
+        // A stamp has the checksum of the previous record. If that isn't the checkpoint's checksum, the log
+        // doesn't continue this node's history.
         if !self.checkpoint.is_continued_by(stamp) {
             return Err(Error::Log);
         }
@@ -120,16 +122,18 @@ impl Leading<'_> {
     /// read from the stream again. Their updates of the consumers, such as positions and states, return to
     /// the backlog of unsent updates.
     fn prepare_resending(&mut self) {
-        let size = self.record_size();
+        // `put_back` splits an update that exceeds this size, in case NATS has lowered its limit.
+        let max_record_bytes = self.record_size();
         // Put the newest update back first, so that the backlog keeps their order.
         for flight in self.flights.drain(..).rev() {
             if let Some(update) = flight.content.into_update() {
-                self.backlog.put_back(update, size);
+                self.backlog.put_back(update, max_record_bytes);
             }
         }
+        // `bytes` is the size of the records in flight.
         self.bytes = 0;
         self.is_lost = false;
-        // `has_all` means that the stream was read to its end, but the source goes back to the checkpoint.
+        // `has_all` means that the stream was read to its end. The seek below makes that untrue.
         self.has_all = false;
         self.sent = self.checkpoint.mark();
         self.event_parts.clear();
@@ -141,7 +145,7 @@ impl Leading<'_> {
         let last = self.checkpoint.leader.clone().expect("the log names this node");
         let record = Record::Leader(Leader { epoch: last.epoch + 1, next: self.checkpoint.next, ..last });
         let voters = self.next_voters.take().unwrap_or_else(|| self.term.voters.clone());
-        // `is_rebuild` would say that this record restarts the log, but it continues the records before it.
+        // Clear `is_rebuild`, which marks a record that restarts the log. This record continues the log.
         let term = Term { voters, is_rebuild: false, ..self.term.clone() };
         let message = self.encoder.record(&record);
         self.send(message, Content::Epoch(record), Some(&term)).await;

@@ -46,7 +46,8 @@ impl Shared {
                 let letters = self.read(|source| source.dead_letters(from, PAGE_BYTES))?;
                 Reply::DeadLetters(letters.into_iter().map(Into::into).collect())
             }
-            // These are only the timers whose events retention has removed. The events have all others.
+            // Send only the timers whose events retention has removed. The replica finds the other timers in
+            // the events that it fetches.
             Fetch::Timers => Reply::Timers(self.read(|source| source.old_timers())?),
         })
     }
@@ -95,26 +96,26 @@ impl Shared {
             if started.elapsed() >= ROOM_TIMEOUT || self.state().is_closed {
                 return Err(io::Error::other("the journal doesn't take the leader's events"));
             }
-            // The disk may be full. Retention may make room by removing the events that the leader has
-            // removed. Groups, and consumers without a saved state, then no longer hold those back.
+            // The disk might be full. To make room, let retention remove the events that the leader has
+            // removed, even if a group, or a consumer without a saved state, hasn't passed them here.
             self.stream.release_before(oldest);
             std::thread::sleep(ROOM_TIMEOUT / 100);
         }
         Ok(())
     }
 
-    /// Makes the positions and saved states those of the leader, and removes the consumers that it has
-    /// removed.
+    /// Overwrites the consumers' positions and saved states with the leader's, and removes the consumers that
+    /// the leader has removed. `names` lists the leader's consumers, including its groups and notes.
     pub(crate) fn replace_consumers(
         &self,
         Consumers { names, progress, states }: Consumers,
     ) -> io::Result<()> {
-        // Remove the groups and notes that the leader lacks, even those that were never replicated.
+        // Remove every group and note that the leader lacks. As a former leader, this replica might have
+        // created some that were never replicated.
         self.keep_only(&names)?;
-        // Of the other consumers that the leader lacks, remove only those that were replicated to this
-        // replica, and so are in `applied.positions`.
-        let before = self.state().applied.positions.clone();
-        for removed in before.keys().filter(|name| !names.contains(name)) {
+        // Remove any other consumer that the leader lacks only if it was replicated to this replica.
+        let replicated = self.state().applied.positions.clone();
+        for removed in replicated.keys().filter(|name| !names.contains(name)) {
             self.consumers.remove_consumer(removed).map_err(io::Error::other)?;
         }
         for progress in progress {

@@ -38,6 +38,7 @@ fn is_allowed(settings: &Settings, origin: &str, headers: &HeaderMap) -> bool {
 
 /// Whether `site`, the host and port of the page that sent a request, is this server or a proxy before it.
 fn is_own_site(settings: &Settings, site: &str, headers: &HeaderMap) -> bool {
+    // A page that uses DNS rebinding passes this test too. Without tokens, `check_host` then rejects it.
     if text(headers, HOST).is_some_and(|host| host == site) {
         return true;
     }
@@ -49,7 +50,7 @@ fn is_own_site(settings: &Settings, site: &str, headers: &HeaderMap) -> bool {
     }
     // DNS rebinding can make a foreign page same-origin with the proxy. Tokens keep such a page out. Without
     // tokens, accept only a site that can't be rebound: `localhost` or an IP address.
-    !settings.tokens.is_empty() || is_local(site)
+    !settings.tokens.is_empty() || is_safe_from_rebinding(site)
 }
 
 /// Rejects cross-site requests, which a foreign page could make through the browser of a user who can reach
@@ -74,7 +75,7 @@ pub(super) fn check_origin(settings: &Settings, headers: &HeaderMap) -> Result<(
 fn check_host(settings: &Settings, headers: &HeaderMap) -> Result<(), ApiError> {
     let host = text(headers, HOST).unwrap_or_default();
     let is_listed = || settings.origins.iter().any(|origin| site(origin) == Some(&host));
-    if is_local(&host) || is_listed() {
+    if is_safe_from_rebinding(&host) || is_listed() {
         return Ok(());
     }
     let detail = format!(
@@ -87,7 +88,7 @@ fn check_host(settings: &Settings, headers: &HeaderMap) -> Result<(), ApiError> 
 
 /// Whether a `Host` header is safe from DNS rebinding: it is empty, `localhost`, a name below `.localhost`,
 /// or any IP address. Even a remote address is safe, because DNS rebinding needs a name.
-fn is_local(host: &str) -> bool {
+fn is_safe_from_rebinding(host: &str) -> bool {
     // Remove the port. In `[::1]`, the last colon is followed by `1]`, which is no port.
     let name = match host.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
@@ -107,11 +108,11 @@ mod tests {
     #[test]
     fn only_names_of_this_machine_are_local() {
         for host in ["localhost", "localhost:8080", "127.0.0.1:8080", "[::1]:8080", "api.localhost"] {
-            assert!(is_local(host), "{host}");
+            assert!(is_safe_from_rebinding(host), "{host}");
         }
         for host in ["evil.example", "evil.example:8080", "localhost.evil.example", "127.0.0.1.evil.example"]
         {
-            assert!(!is_local(host), "{host}");
+            assert!(!is_safe_from_rebinding(host), "{host}");
         }
     }
 }

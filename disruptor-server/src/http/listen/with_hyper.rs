@@ -95,7 +95,7 @@ where
     let mut served = pin!(http.serve_connection(TokioIo::new(stream), service).with_upgrades());
     let end = poll_fn(|context| state.poll_end(served.as_mut(), context)).await;
     if end == End::ServerStops {
-        // Hyper may only finish the current request.
+        // Let hyper finish the current request, but take no further one.
         served.as_mut().graceful_shutdown();
         // Relaxed: only this connection's task uses the flag.
         if state.is_get.load(Ordering::Relaxed) {
@@ -169,10 +169,10 @@ impl<'a, R: AsyncRead + Unpin> State<'a, R> {
     fn begin_request(&self, request: Request<Incoming>) -> Request<Body> {
         // Relaxed: only this connection's task uses the flag.
         self.is_get.store(*request.method() == Method::GET, Ordering::Relaxed);
-        // Cancel the conditions for closing the connection that the previous request has set.
+        // The previous request might have set conditions on which the connection closes. Cancel them.
         self.connection.begin_request();
-        // `input` reserves memory for an incomplete head. The next bytes are the body, whose memory the
-        // handler counts.
+        // The head is complete, so `input` stops reserving memory for it. The next bytes are the body, whose
+        // memory the handler counts.
         self.input.expect_head(false);
         let is_small = request.body().size_hint().exact().is_some_and(|bytes| bytes <= MAX_SKIPPED_BYTES);
         // If the handler drops a small body, the server skips it by reading it to its end. With `Expect:
@@ -183,8 +183,8 @@ impl<'a, R: AsyncRead + Unpin> State<'a, R> {
         request
     }
 
-    /// Runs just before a response is sent. Tells `input` whether the next bytes are a request's head, for
-    /// which it must reserve memory, and may start a timeout for sending the response.
+    /// Runs just before a response is sent. Tells `input` whether the next bytes are a request's head,
+    /// because `input` reserves memory only for heads. Also starts the response's timeout, if it needs one.
     fn begin_response(&self, response: &mut Response) {
         let is_streamed = response.body().size_hint().exact().is_none();
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
@@ -204,8 +204,8 @@ impl<'a, R: AsyncRead + Unpin> State<'a, R> {
     /// If the request's body wasn't read to its end, the response says that the connection closes.
     fn end_request(&self, response: &mut Response) {
         self.input.expect_head(true);
-        // A request may have set the connection to close if the request loses its permission. Cancel that,
-        // because a proxy may reuse the connection for requests with other tokens.
+        // With `close_after`, a request can have the connection closed once it loses its permission. Cancel
+        // that now, because a proxy might reuse the connection for requests with other tokens.
         self.connection.keep_open();
         if self.unread.get() {
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));

@@ -48,6 +48,7 @@ pub(crate) fn import_positions(directory: &Path, input: &str, text: &[u8]) -> io
 /// must have stopped.
 pub(crate) fn share_positions(directory: &Path, definition: &Definition, stream: &Stream) -> io::Result<()> {
     for input in definition.inputs.keys() {
+        // With a stream, `positions.note` is always `Some`.
         let positions = Positions::new(directory, input, Some(stream));
         if let Some(text) = positions.read_file()?
             && let Some(note) = &positions.note
@@ -99,9 +100,9 @@ impl Positions {
     /// Loads the positions from the file, or returns `None` if there is no such file.
     fn load_file(&self) -> Result<Option<AllKnown>, String> {
         let Some(text) = self.read_file().map_err(|error| error.to_string())? else { return Ok(None) };
-        // The previous process may have written this file, and ended before it synced the directory. So sync
-        // it here. The file assigns each input file a number, which goes into the ids of its events. A power
-        // failure must not lose these numbers once events with such ids are published.
+        // Sync the directory, in case the previous process wrote the positions and ended before that sync.
+        // The positions give each input file a number, which goes into the ids of its events. Once such
+        // events are published, a power failure must not lose the numbers.
         files::sync_parent(&self.file)
             .map_err(|error| format!("cannot sync {}: {error}", self.file.display()))?;
         serde_json::from_slice(&text).map(Some).map_err(|error| self.unreadable(&error))
@@ -152,11 +153,11 @@ impl Positions {
     pub(super) fn store(&self, known: &AllKnown, progress: &Progress) -> Result<(), Stop> {
         let text = serde_json::to_vec(known).expect("it has only texts as keys");
         match &self.note {
-            // The stream refuses the note itself once it has been opened again. The file needs
-            // `unless_fenced`, which fails once the pipeline has stopped.
+            // A note needs no check here: once the stream has been opened again, this old handle can't save.
             Some(Note { stream, name }) => stream
                 .save_note(name, &text)
                 .map_err(|error| Stop::Error(format!("cannot store the positions: {error}"))),
+            // `unless_fenced` fails without writing once the pipeline has stopped.
             None => progress.unless_fenced(|| {
                 let failed =
                     |error: io::Error| Stop::Error(format!("cannot write {}: {error}", self.file.display()));
@@ -189,7 +190,8 @@ impl Positions {
             Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
             created => created?,
         }
-        // An earlier attempt may have made the directory, and failed to sync its name.
+        // Before the first write of the file, make the directory's name durable. Do so even if the directory
+        // existed, because an earlier attempt might have created it, and failed to sync.
         if !self.file.exists() {
             files::sync_parent(directory)?;
         }

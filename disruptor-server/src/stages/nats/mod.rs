@@ -38,7 +38,7 @@ struct Nats {
     /// The prefix of the reply subjects for JetStream's acks. A number follows it.
     inbox: String,
     /// The number for the next reply subject.
-    requests: u64,
+    next_reply_number: u64,
     messages: Vec<Message>,
     /// The events from failed batches that JetStream has already stored. They are tracked here because
     /// retries can outlast JetStream's duplicate window.
@@ -166,7 +166,7 @@ impl<'a> Kind<'a> for &'a NatsStage {
                 source: source.clone(),
                 // The hasher has random keys, so no other client has this inbox.
                 inbox: format!("_INBOX.{:016x}.", RandomState::new().hash_one(&source)),
-                requests: 0,
+                next_reply_number: 0,
                 messages: Vec::new(),
                 stored: BTreeSet::new(),
                 size: 0,
@@ -271,8 +271,8 @@ impl Nats {
     /// each reply subject, with the sequence of the message's event.
     fn queue_requests(&mut self, client: &mut Client) -> Unconfirmed {
         // Each attempt uses new reply numbers, so that a late ack can't confirm the wrong message.
-        let numbers = self.requests..self.requests + self.messages.len() as u64;
-        self.requests = numbers.end;
+        let numbers = self.next_reply_number..self.next_reply_number + self.messages.len() as u64;
+        self.next_reply_number = numbers.end;
         for (number, message) in numbers.clone().zip(&self.messages) {
             let reply = format!("{}{number}", self.inbox);
             client.publish(&self.stage.subject, &reply, &message.headers, &message.data);
@@ -351,6 +351,8 @@ impl Handler for Nats {
         self.size = 0;
     }
 
+    /// Adds a message for the event to the batch, which `finish` publishes. `Taken::Passed` means that
+    /// downstream stages receive the event.
     fn take(&mut self, event: &Event<'_>) -> Result<Taken, Failure> {
         let is_stored_by_earlier_attempt = self.stored.contains(&event.sequence);
         if is_stored_by_earlier_attempt {
@@ -380,8 +382,8 @@ impl Handler for Nats {
             None => self.connect().map_err(|error| self.failed("connect to", &error))?,
         };
         self.publish(&mut client)?;
-        // The events before this batch won't be retried, so remove them from `stored`. `split_off` returns
-        // the later ones, which stay.
+        // `stored` lists the events that a retry must leave out. Those before this batch won't be retried, so
+        // keep only the others, which `split_off` returns.
         self.stored = self.stored.split_off(&self.messages[0].sequence);
         // Keep the connection only after a success. After a failure, the next attempt resolves the host name
         // again and reconnects.

@@ -61,8 +61,8 @@ struct Asked {
 
 #[derive(Default)]
 struct FollowUps {
-    /// Since when the next ones have waited.
-    since: Option<Instant>,
+    /// When the leader first tried to write the next batch. `None` unless that attempt has failed.
+    first_attempt_at: Option<Instant>,
     /// Those that were written together, and aren't committed yet.
     in_flight: Option<InFlight>,
 }
@@ -98,8 +98,8 @@ impl Changes {
         Self { end, are_in_flight: leading.gate.processed() < end }
     }
 
-    /// Makes the supervisor look at the timers again once the stages have processed these changes, and any
-    /// that were written since. Returns how long it may sleep.
+    /// Wakes the supervisor once the stages have processed all entries that can change a state, including
+    /// those that were written after `self` was read. Returns how long the supervisor may sleep.
     fn wake_when_processed<D: Declaration>(self, leading: &Leading<'_, D>, max_sleep: Duration) -> Duration {
         let current_end = leading.gate.changes_end();
         let has_new_changes = current_end > self.end;
@@ -138,15 +138,15 @@ impl OwnCalls {
         let now = nanos(SystemTime::now());
         // This doesn't sleep. It makes a new timer wake the supervisor, if it is due before this time.
         ports.sleep_until(now.saturating_add(duration_nanos(max_sleep)));
-        // Read the changes before the due times, because an entry in flight may still set or cancel a timer.
-        // If none is in flight, the due times are up to date.
+        // `changes` says whether the stages have yet to process an entry that could set or cancel a timer.
+        // Read it before the due times: if no such entry is in flight, the due times are then up to date.
         let changes = Changes::read(leading);
         let due = ports.due();
         match due.firing(now) {
             None => Ok(Duration::from_nanos(due.first() - now).min(max_sleep)),
             Some(Firing::Tick(at)) => {
-                // Write no second tick if the last one may still be unprocessed, and is late enough to fire
-                // the first plain timer.
+                // A timer stays due until the stages have processed its tick. So write no second tick while
+                // the last one might still be in flight, and will fire the first plain timer.
                 let is_tick_in_flight = changes.are_in_flight && self.last_tick_reaches(due.plain);
                 if !is_tick_in_flight {
                     self.write_tick(leading, at);
@@ -178,8 +178,9 @@ impl OwnCalls {
             // wait ends, because the gate holds back all calls that arrive after a scheduled call is due.
             return Ok(changes.wake_when_processed(leading, max_sleep));
         }
-        // Without an answer yet, sleep. A worker wakes the supervisor when it answers.
+        // This asks the workers for their due calls. Sleep until they answer, which wakes the supervisor.
         let Some(calls) = self.take_due_calls(leading, now, changes.end) else { return Ok(max_sleep) };
+        // The gate refuses the calls if an entry that could cancel them was written since `changes` was read.
         match leading.gate.append_scheduled(&calls, changes.end, first_due) {
             Ok(()) => Ok(changes.wake_when_processed(leading, max_sleep)),
             Err(error) => retry_after(error, max_sleep),
@@ -200,7 +201,7 @@ impl OwnCalls {
         now: u64,
         end: Sequence,
     ) -> Option<Vec<OwnCall>> {
-        if let Some(asked) = self.open_question(leading, end) {
+        if let Some(asked) = self.pending_question(leading, end) {
             return self.take_answers(leading, asked);
         }
         self.asked = Some(Asked { until: now, end });
@@ -210,7 +211,7 @@ impl OwnCalls {
 
     /// Returns the last question about due calls, unless it is outdated. `end` is the sequence after the last
     /// entry that can change a state.
-    fn open_question<D: Declaration>(&self, leading: &Leading<'_, D>, end: Sequence) -> Option<Asked> {
+    fn pending_question<D: Declaration>(&self, leading: &Leading<'_, D>, end: Sequence) -> Option<Asked> {
         let asked = self.asked?;
         let has_new_entries = asked.end != end;
         if has_new_entries {
@@ -230,6 +231,8 @@ impl OwnCalls {
         asked: Asked,
     ) -> Option<Vec<OwnCall>> {
         let ports = &leading.handle.ports;
+        // A call is *void* if it was logged, but an earlier call of its batch had cancelled it or set an
+        // earlier timer. Batches shrink after that has happened.
         let void_calls = ports.void_calls.get();
         let max_calls = self.next_batch_size(void_calls).min(MAX_DUE_CALLS).min(leading.log.ring_size());
         let calls = ports.take_due_calls(asked.until, asked.end, max_calls)?;
@@ -284,6 +287,8 @@ impl FollowUps {
             return Ok(None);
         }
         let committed_batch = self.in_flight.take();
+        // The calls of a committed batch stay in the outbox until `next_follow_ups` removes them. So an empty
+        // outbox has nothing to remove, and nothing to write.
         if lock(&port.outbox).calls.is_empty() {
             return Ok(None);
         }
@@ -304,12 +309,11 @@ impl FollowUps {
         leading: &Leading<'_, D>,
         calls: &[OwnCall],
     ) -> Result<(), CallError> {
-        // The gate refuses these calls while a scheduled call that was due by `waiting_since` is unfinished.
-        // A retry keeps the time of the first attempt, so that it doesn't also wait for calls that became due
-        // later.
-        let waiting_since = *self.since.get_or_insert_with(Instant::now);
-        let receipt = leading.gate.append_follow_ups(calls, waiting_since)?;
-        self.since = None;
+        // Scheduled calls that were due by the first attempt go first: the gate refuses this batch until they
+        // are processed. A retry passes the same time, so it doesn't also wait for later scheduled calls.
+        let first_attempt_at = *self.first_attempt_at.get_or_insert_with(Instant::now);
+        let receipt = leading.gate.append_follow_ups(calls, first_attempt_at)?;
+        self.first_attempt_at = None;
         self.in_flight = Some(InFlight { receipt, calls: calls.len() });
         Ok(())
     }
@@ -345,13 +349,13 @@ fn next_follow_ups<D: Declaration>(
 /// Removes the calls that the log already has. These are the first `committed` calls, and duplicates from an
 /// effect that has run again for the same call.
 fn remove_logged_calls(outbox: &mut Outbox, committed: usize) {
-    // A call's `cause` is the call for which the effect ran, with an index. The outbox is in that order, and
-    // `logged` is the cause of the last follow-up call in the log.
+    // A follow-up's `cause` names the entry for which the effect ran, and has an index. The outbox is sorted
+    // by cause. `outbox.logged` is the cause of the last follow-up in the log.
     let duplicates = match outbox.logged {
         Some(last_logged) => outbox.calls.partition_point(|call| call.cause <= last_logged),
         None => 0,
     };
-    // Both numbers count from the front of the outbox.
+    // Both numbers count from the front of the outbox, so the larger one includes the other.
     outbox.calls.drain(..duplicates.max(committed));
 }
 

@@ -52,7 +52,7 @@ impl Follower {
         }
         if let Some(path) = &single_file {
             self.add_missing_single_file(&mut all, scan, path);
-        } else if let Some(reason) = self.missing_file() {
+        } else if let Some(reason) = self.missing_newest_file() {
             all.push(Obstacle { reason, is_blocking: false });
         }
         all
@@ -110,10 +110,11 @@ impl Follower {
     }
 
     /// Returns a warning if the former leader had the newest file of a pattern, and this server lacks it.
-    fn missing_file(&self) -> Option<String> {
+    fn missing_newest_file(&self) -> Option<String> {
         // Older files may have been removed on purpose, so the warning ends once a newer file is found.
         let newest = self.known.files.last()?;
-        // `is_elsewhere` means that a new leader has stopped waiting for a file that it never had.
+        // `is_elsewhere` means that a leader that never had the file has stopped waiting for it. That flag is
+        // stored with the positions, so also check that this server hasn't found the file.
         let is_missing_here = newest.is_elsewhere && self.inherited.contains(&newest.number);
         if !is_missing_here {
             return None;
