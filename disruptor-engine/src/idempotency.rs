@@ -119,7 +119,8 @@ impl<'a> IdempotencyKey<'a> {
         // The two lowest bits hold the discriminant of `Next`.
         let next = [Next::Unknown, Next::Event, Next::Part, Next::End][bits as usize & 3];
         let mut stored = Self { key: id, part: None, first: 0, next };
-        // An id with both numbers is `KEY-PART/INDEX`, so they are split off from its end.
+        // Strip the suffixes of `KEY-PART/INDEX` from the right: the index, and then the part. In the key of
+        // a single event, `first` is that event's index.
         if bits & HAS_INDEX != 0 {
             let (rest, index) = split_number(stored.key, '/')?;
             stored.key = rest;

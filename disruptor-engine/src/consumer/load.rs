@@ -58,7 +58,7 @@ impl Consumer {
     /// Loads a batch with the next event from the journal's files.
     fn load_from_files(&mut self) -> Result<(), ConsumeError> {
         let sequence = self.next;
-        // An error is handled below, and only if the event wasn't loaded.
+        // No `?` here: an error counts only if the event wasn't loaded, and the stream is still open.
         let read_result = self.read_with_retry();
         if self.batch.get(sequence).is_some() {
             return Ok(());
@@ -69,7 +69,7 @@ impl Consumer {
             return Err(ConsumeError::Closed { sequence });
         }
         read_result.inspect_err(|error| self.note_read_error(error))?;
-        // The files can be read, but end before the event.
+        // The files can be read, but end before the event. `Closed` is the error for a truncated tail.
         Err(ConsumeError::Closed { sequence })
     }
 
@@ -110,7 +110,7 @@ impl Consumer {
             return Ok(());
         }
         // On a replica, the files may still have events that the leader's retention has removed. Readers must
-        // not get those.
+        // not get those. `first_sequence` is the oldest event that is both visible and in the files.
         if self.next < self.core.first_visible() {
             return Err(ConsumeError::Gone { wanted: self.next, first: self.core.first_sequence()? });
         }
@@ -138,10 +138,9 @@ impl Consumer {
                     break;
                 }
             }
-            // A frame is one checksummed record of the journal, and may hold several events. They may come
-            // from a conditional append, which must be stored whole or not at all. The files don't say
-            // whether they do, so mark the rest of every frame as joined to this event. Replication then
-            // doesn't split them.
+            // Keep replication from splitting a frame, which is one checksummed record of the journal. Its
+            // events might be one conditional append, which must be stored whole or not at all. The files
+            // don't say which frames are such appends, so join the events of every frame.
             let just_read = batch.end() - 1;
             batch.join(just_read..follow.frame_end());
         }

@@ -44,9 +44,9 @@ impl Named {
         if looks_intact {
             return Ok(None);
         }
-        // If a file was already torn when the stream was opened, its last save may be missing from memory
-        // too. A standby may still get that save from another replica, so don't rewrite anything yet.
-        // `accept_torn_files` does that once the stream is about to lead.
+        // `torn` is set if a file was already torn when the stream was opened. Its last save might then be
+        // missing from memory too. A standby can still get that save from another replica, so rewrite nothing
+        // yet. `accept_torn_files` rewrites the file once the stream is about to lead.
         if lock(&self.torn).is_some() {
             return Ok(None);
         }
@@ -97,7 +97,7 @@ impl Consumers {
     /// Rewrites the damaged file, and records the repair.
     fn repair_flaw(&self, named: &Named, flaw: Flaw) -> Result<(), Error> {
         if let Flaw::State(error) = flaw {
-            // The consumer's state has no intact copy to restore it from.
+            // The saved state is lost: either the snapshot is missing, or a group has no intact copy left.
             return Err(error);
         }
         let Some(Damage { path, .. }) = flaw.damage() else { return Ok(()) };

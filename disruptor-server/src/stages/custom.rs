@@ -87,6 +87,7 @@ pub fn replayed(stage: impl Stage) -> impl Stage {
             self.0.handle(event)
         }
 
+        // `save` and `load` are not forwarded. A stage with state but no snapshots gets all events replayed.
         fn has_state(&self) -> bool {
             true
         }

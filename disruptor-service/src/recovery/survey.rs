@@ -67,7 +67,8 @@ pub(crate) struct Candidate {
 
 /// Reads the snapshots, the manifest and the effects' positions. A damaged snapshot is left out, and reported
 /// as the survey's `problem`. `recipe` is needed to run this build's shard routing, and `decisions` to
-/// reconstruct a missing manifest.
+/// reconstruct a missing manifest. `written` is only passed on: it says which outputs are stored, and is
+/// `None` if the run writes no outputs.
 pub(crate) fn survey<D: Declaration>(
     log: &impl Source,
     recipe: &Recipe<D>,

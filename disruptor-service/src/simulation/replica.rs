@@ -201,6 +201,7 @@ impl<D: Declaration> Checks<D> {
         // The queries look only at the states, so the view has no current call and no results.
         let mut view = View { machine, call: None, results: &Results::default() };
         for (name, probe) in &self.probes {
+            // If the query panics, the panic's description is compared in place of its result.
             let result = catch(|| probe(&mut view)).unwrap_or_else(|panic| panic);
             observed.push((format!("the query \"{name}\""), result));
         }

@@ -81,7 +81,8 @@ impl Facts<'_> {
         }
         let wanted = self.wanted_voters(voters);
         if wanted != *voters {
-            // Without a majority of the new voters, nothing would commit any more, not even another change.
+            // Wait until a majority of the new voters is present. Otherwise nothing would commit after this
+            // change, not even another change.
             let is_safe = self.is_majority_present(&wanted);
             return is_safe.then_some(ChangeMembers::ReplaceAllVoters(wanted));
         }
@@ -97,9 +98,10 @@ impl Facts<'_> {
 
     /// Returns who should vote after the next change.
     fn wanted_voters(&self, voters: &BTreeSet<ReplicaId>) -> BTreeSet<ReplicaId> {
-        let leaves = |id: &ReplicaId| self.present.get(id).is_some_and(|it| it.leaves);
+        let asks_to_leave = |id: &ReplicaId| self.present.get(id).is_some_and(|it| it.leaves);
         let mut wanted = voters.clone();
-        wanted.retain(|id| !leaves(id));
+        wanted.retain(|id| !asks_to_leave(id));
+        // `remove_absent` counts the added voter, so one change can replace a gone server with a new one.
         self.add_voter(&mut wanted);
         self.remove_absent(&mut wanted);
         assert!(wanted.difference(voters).count() <= 1, "a change adds at most one voter");
@@ -142,7 +144,8 @@ impl Facts<'_> {
             return false;
         }
         let server = &replica.member;
-        // No server may have two votes, or its loss would count twice.
+        // No server may have two votes, or its loss would count twice. This also rules out a replica that is
+        // a voter already.
         if self.has_present_voter_on(server, voters) {
             return false;
         }
@@ -182,7 +185,8 @@ impl Facts<'_> {
         }
         match self.role {
             GroupRole::List => self.has_spare(voters),
-            // A pipeline follows the list of pipelines, so it waits while the list's members are changing.
+            // A pipeline drops a server only after the list of pipelines has. `None` means that the list's
+            // members are changing, or that the list isn't open, so wait.
             GroupRole::Pipeline(None) => false,
             GroupRole::Pipeline(Some(list)) => {
                 let is_dropped_by_list = !list.has_voter_on(server);

@@ -142,8 +142,8 @@ impl Stored {
         }
         match write_file(path, &next) {
             Ok(()) => Ok(next),
-            // A node with a full disk must start, so that retention can make room. It can't use a boot that
-            // isn't stored, so it continues the last stored one. Without a stored boot, the start fails.
+            // Start in spite of the error, so that retention can make room on a full disk. Peers must see
+            // only stored stamps, so continue the last stored boot. If there is none, the start fails.
             Err(error) => previous.ok_or(error),
         }
     }
@@ -181,8 +181,8 @@ fn create_private_directory(directory: &Path) -> io::Result<()> {
     if !directory.is_dir() {
         fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
     }
-    // The directory exists now, so this call creates nothing. If the directory is empty, the call syncs its
-    // entry in the parent. An empty directory is new, or left from an earlier attempt.
+    // This call only syncs, since the directory exists now. It syncs the name of an empty directory, which is
+    // either new, or left from an attempt that may have ended before its sync.
     files::create_directories(directory)
 }
 

@@ -61,8 +61,8 @@ impl Overtaking {
         self.in_a_row += 1;
     }
 
-    /// Notes that the position has arrived at this message. Returns true if the agent has already handled the
-    /// message as an urgent one.
+    /// Notes that the agent's position has reached this message. Returns true if the agent must skip the
+    /// message, because it has already handled it as an urgent one.
     pub(super) fn arrive(&mut self, sequence: Sequence) -> bool {
         if self.done.front() == Some(&sequence) {
             self.done.pop_front();

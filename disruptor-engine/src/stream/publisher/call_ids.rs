@@ -66,8 +66,8 @@ impl<'a> CallIds<'a> {
         true
     }
 
-    /// Reserves memory for the new ids, if there are any. If the budget has no room, this drops the ids that
-    /// have left the id window, and fails if that frees nothing.
+    /// Reserves memory for the new ids, if there are any. If the budget has no room, this drops the stream's
+    /// expired ids (see `end_of_id_window`), and fails if that frees nothing.
     #[inline]
     pub(super) fn make_room(&mut self) -> Result<(), PublishError> {
         let core = self.core;

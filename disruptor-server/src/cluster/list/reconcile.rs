@@ -102,8 +102,9 @@ impl Cluster {
         replicas.iter().map(|(name, replica)| (name.clone(), replica.record.listing.clone())).collect()
     }
 
-    /// Applies the creations, changes and deletions in `list` that this server has missed. Without a replica,
-    /// the requests for a pipeline would get a 404. An outdated replica would name the wrong targets.
+    /// Applies the creations, changes and deletions in `list` that this server has missed. A backup needs
+    /// that: its requests for a pipeline without a replica would get a 404, and an outdated replica would
+    /// name the wrong targets, which are the pipelines that its stages publish to.
     fn catch_up_with(&self, list: &List) -> Result<(), Refusal> {
         if !self.has_missed_changes(list) {
             return Ok(());
@@ -152,7 +153,8 @@ impl Cluster {
     fn is_behind(&self, name: &str, list: &List) -> bool {
         let slot = list.slots.get(name).cloned().unwrap_or_default();
         match self.step(name, &slot, list) {
-            // The step's listing has the newest definition, whether that comes from the list or from here.
+            // Both steps carry the newer of the list's definition and this server's. So this server is behind
+            // if it has no replica, or another definition.
             Step::Follow(listing) | Step::Restore(listing) => {
                 self.record(name).is_none_or(|own| own.listing.definition != listing.definition)
             }
@@ -186,10 +188,10 @@ impl Cluster {
         }
         lock(&self.state).findings.unfollowed = setbacks.unfollowed;
         lock(&self.state).unsettled = Some(setbacks.unsettled);
-        let removed = self.remove_unused_logs();
+        let removal_result = self.remove_unused_logs();
         match setbacks.first_error {
             Some(refusal) => Err(refusal),
-            None => removed,
+            None => removal_result,
         }
     }
 
@@ -225,8 +227,8 @@ impl Cluster {
     /// Reads the list, or `only` the entry with one name. This also copies missing tombstones from the list
     /// to this server and back, because a deletion overrides everything else.
     fn read_list(&self, only: Option<&str>) -> Result<List, Refusal> {
-        // Copy the tombstones before reading the list. Otherwise a tombstone that arrives in between would
-        // seem to be missing from the list.
+        // Clone this server's tombstones before reading the list. In the other order, a deletion between the
+        // two steps would look like a tombstone that the list has lost.
         let own = lock(&self.tombstones).all.clone();
         let list = self.backend().list(only)?;
 

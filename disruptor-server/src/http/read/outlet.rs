@@ -15,7 +15,7 @@ const MIN_SEND_BYTES: usize = 8 << 10;
 const MAX_SEND_BYTES: usize = 256 << 10;
 
 /// Buffers up to this size need no reservation, because the connection's own reservation covers them.
-const FREE_BYTES: usize = 1 << 10;
+const MAX_UNRESERVED_BYTES: usize = 1 << 10;
 
 /// How long a reader keeps its buffers while it waits, or while other readers wait for memory.
 const KEEP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -87,10 +87,10 @@ impl Outlet {
     }
 
     /// Reserves memory for the buffers that the reader keeps until its next chunk. Returns false if the
-    /// budget has no room, or if it is another reader's turn. The reader must then free its buffers, and call
+    /// budget has no room, or if this reader's turn is over. The reader must then free its buffers, and call
     /// `wait_for_memory` before it sends more.
     pub(super) fn keep(&mut self, bytes: usize) -> bool {
-        if bytes <= FREE_BYTES {
+        if bytes <= MAX_UNRESERVED_BYTES {
             self.release();
             return true;
         }

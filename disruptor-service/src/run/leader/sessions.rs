@@ -33,7 +33,8 @@ pub(crate) struct SessionWriter {
     due_since: Option<Instant>,
     /// Acknowledgements for which the log had no room.
     received: Vec<u8>,
-    received_at: Option<Instant>,
+    /// When `write_received` last ran.
+    last_acks_write: Option<Instant>,
     /// The time of the last round.
     ran_at: Option<u64>,
 }
@@ -48,8 +49,8 @@ impl SessionWriter {
     ) -> Result<Duration, Failure> {
         let now = SystemTime::now();
         self.make_up_for_pause(&leading.handle.ports, nanos(now));
-        if self.received_at.is_none_or(|at| at.elapsed() >= RECEIVED_INTERVAL) {
-            self.received_at = Some(Instant::now());
+        if self.last_acks_write.is_none_or(|at| at.elapsed() >= RECEIVED_INTERVAL) {
+            self.last_acks_write = Some(Instant::now());
             self.write_received(leading, now);
         }
         self.close_due(leading, nanos(now), max_sleep)
@@ -113,8 +114,9 @@ impl SessionWriter {
             return Ok(time_to_next_deadline(&handle.ports, now, max_sleep));
         }
 
-        // The gate rejects the batch while a scheduled call that was due by `due_since` is unfinished. A
-        // retry keeps the time of the first attempt, so that later scheduled calls can't delay it forever.
+        // Scheduled calls that were due by `due_since` go first: until they finish, the gate rejects the
+        // batch as `Busy`. A retry keeps the time of the first attempt, so that later scheduled calls can't
+        // delay the batch forever.
         let due_since = *self.due_since.get_or_insert_with(Instant::now);
         match gate.close_sessions(&due, due_since) {
             Ok(receipt) => {

@@ -46,17 +46,17 @@ impl Group {
         let node = Arc::clone(&self.node);
         // `open_files` resets `repair`, but `begin_run` needs it too.
         let requested_repair = *repair;
-        // Damage that was found in the open stream can be repaired only now, while the stream is closed.
-        // `open_files` deals with damage that keeps the stream from opening.
+        // Heal the damage that an earlier run found in the open stream, because healing needs a closed
+        // stream. Damage that keeps the stream from opening is healed in `open_files`.
         if self.case.as_ref().is_some_and(|case| case.opens) {
             self.heal().await;
         }
-        // The run ends if the disk turns out to be a copy, and takes a new id. Subscribe before the files
+        // A disk that turns out to be a copy takes a new id, which ends the run. Subscribe before the files
         // open, so that a change during the opening isn't missed.
-        let disk = node.storage.identity.disk.subscribe();
+        let disk_id = node.storage.identity.disk.subscribe();
         let store = self.open_files(repair).await?;
         self.report_unhealed_damage(&store);
-        let result = match self.begin_run(&node, &store, requested_repair, disk).await {
+        let result = match self.begin_run(&node, &store, requested_repair, disk_id).await {
             Ok(run) => self.run_to_end(run).await,
             Err(error) => Err(error),
         };
@@ -75,8 +75,8 @@ impl Group {
         }
     }
 
-    /// Notes the stream's damage for the next opening, and closes the files. If the host has the stream, it
-    /// must release it.
+    /// Notes the stream's damage for the next opening, takes the stream back from the host, and closes the
+    /// files.
     async fn close_files(&mut self, store: Store) {
         let opens = true;
         self.note_damage(store.stream.damage(), opens);
@@ -98,7 +98,7 @@ impl Group {
         if damage.is_some() {
             let opens = false;
             self.note_damage(damage, opens);
-            // Heal the damage for the next opening. This one fails even if the healing succeeds.
+            // Healing helps only the next opening. This function still returns the error in `opened`.
             self.heal().await;
         }
         // `Repair::Restart` moves the stream aside, and begins an empty one. It isn't tried again even if the
@@ -129,7 +129,7 @@ impl Group {
         node: &'a Node,
         store: &'a Store,
         repair: Repair,
-        disk: watch::Receiver<DiskId>,
+        disk_id: watch::Receiver<DiskId>,
     ) -> io::Result<Run<'a>> {
         let has_begun_history = match repair {
             Repair::Seed(seed) => self.begin_history(store, seed).await?,
@@ -137,9 +137,9 @@ impl Group {
             Repair::Nothing | Repair::Forget(_) | Repair::Restart(_) => false,
         };
         // Through this channel, the replica's tasks give orders to the run, such as to reopen the files.
-        let (orders, received) = mpsc::unbounded_channel();
-        let replica = Arc::new(self.start_raft(store, orders).await?);
-        let mut run = Run::new(node, store, replica, received, disk);
+        let (order_sender, order_receiver) = mpsc::unbounded_channel();
+        let replica = Arc::new(self.start_raft(store, order_sender).await?);
+        let mut run = Run::new(node, store, replica, order_receiver, disk_id);
         // With `cluster resolve`, an operator makes this replica's events the ones that count. A new history
         // fulfils such a request, if there is one.
         run.has_resolved = has_begun_history;
@@ -164,6 +164,7 @@ impl Group {
         let result = self.follow(&mut run).await;
         // A replica is stalled if a write to its disk has been running for too long.
         let is_stalled = run.replica.is_stalled();
+        // Dropping the run takes the replica out of service, and ends its tasks.
         drop(run);
         self.show_end_of_run(&result, is_stalled);
         // An error means that openraft has panicked, and has printed why.
@@ -292,9 +293,9 @@ impl Group {
         if !is_consumer || !case.opens {
             return healed;
         }
-        // The repair copies the consumer's files from another replica. That copy must be at least as new as
-        // the checkpoint that this replica wrote as it closed, so give the others time for their next
-        // checkpoint.
+        // Retry until the other replicas have had time for their next checkpoint. Healing copies the
+        // consumer's files from one of them, and needs files that are at least as new as the checkpoint that
+        // this replica wrote as it closed.
         while healed.is_err() && first_tried_at.elapsed() < PEER_CHECKPOINT_TIME {
             tokio::time::sleep(PEER_CHECKPOINT_TIME / 10).await;
             healed = self.healer().heal(case).await;
