@@ -189,8 +189,9 @@ impl StatusPublisher {
         lines
     }
 
-    /// Remembers the leader that the status names, and returns how it compares with the last one. If the
-    /// status names no leader, the last one stays remembered.
+    /// Remembers the leader that the status names, and returns how it compares with the last one. This is
+    /// called only while the stream is available, so the status should name a leader. If it names none, the
+    /// last one stays remembered.
     fn remember_leader(&mut self, status: &Status) -> LeaderChange {
         if status.leader == self.last_leader {
             return LeaderChange::Unchanged;

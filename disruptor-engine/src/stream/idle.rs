@@ -158,8 +158,9 @@ impl Wake for WakeWhenDue {
         let State::Idle(idle) = &*state else { return };
         let is_due = core.time_to_work(idle) == Some(Duration::ZERO);
         if !is_due {
-            // The alarm has rung early, for example to reread the system clock.
-            core.set_alarm(&mut state, Duration::ZERO);
+            // The alarm has rung early, for example to reread the system clock. Set it for the due time.
+            let min_delay = Duration::ZERO;
+            core.set_alarm(&mut state, min_delay);
             return;
         }
         let is_for_publisher = false;
@@ -217,12 +218,12 @@ impl StreamCore {
     /// Whether the stream has a reason to stay active even without new events. `next` is its next sequence.
     fn has_work_ahead(&self, next: Sequence, activity: &Activity) -> bool {
         let has_unwritten_events = self.written() != next;
-        // `must_wait`: a consumer lags by more than its limit, so the journal is waiting for it.
+        // The journal must wait while a consumer lags by more than its limit.
         if has_unwritten_events || self.consumers.must_wait(next) {
             return true;
         }
-        // A publisher can keep retention from removing recent events for some time, so that their ids are
-        // still known after a restart. An idle stream wouldn't notice when that time is over.
+        // A publisher can protect recent events from retention for some time, so that their ids are still
+        // known after a restart. Stay active until that hold ends, because no alarm is set for its end.
         if self.first_held().is_some() {
             return true;
         }
@@ -246,7 +247,7 @@ impl StreamCore {
 
     /// Suspends the journal, and frees what the stream doesn't need while idle. `_timers` is the guard from
     /// `begin_suspension`. `epoch` counts the writer's failures, and is kept for the next queue. Returns
-    /// `Stopped::Closed` if the stream was closed meanwhile, and the reason if the journal fails.
+    /// `Stopped::Closed` if the stream was closed meanwhile. Fails if the journal can't be suspended.
     pub(super) fn suspend(
         &self,
         _timers: MutexGuard<'_, ()>,
@@ -262,6 +263,7 @@ impl StreamCore {
         // Save the timers' file, if that lets retention remove events or speeds up the next opening.
         self.timers.save_if_useful();
         self.update_retention();
+        // Free memory and files. The hook from `Stream::on_idle` lets the stream's user do the same.
         self.window.clear();
         self.in_flight.release_memory();
         self.consumers.close_files();
@@ -274,7 +276,7 @@ impl StreamCore {
         }
         assert!(matches!(*state, State::Suspending(_)), "only closing interrupts a stream that goes idle");
         self.timers.retire_thread();
-        // This detaches the threads. A thread that has exited keeps its stack until it is joined or detached.
+        // Detach the threads by dropping their handles. Otherwise they would keep their stacks after exiting.
         lock(&self.threads).clear();
         let idle =
             Idle { journal, epoch, since: Instant::now(), was_active: true, has_unsaved_ids, alarm: None };
@@ -341,6 +343,7 @@ impl StreamCore {
         self.set_idle(false);
         // The thread runs, so it can have the journal now. The old state is always `Idle` here.
         if let State::Idle(mut idle) = std::mem::replace(state, State::Waking) {
+            // Dropping the alarm cancels it.
             idle.alarm = None;
             sender.send(idle).expect("the thread waits for it");
         }

@@ -127,7 +127,7 @@ impl<R: AsyncRead> Metered<R> {
 
     /// Updates the reservations after a read of `bytes` bytes, and limits the next read to the reserved
     /// buffer. Fails if the budget has no room for a long request head.
-    fn count(&mut self, bytes: usize) -> io::Result<()> {
+    fn account_for_read(&mut self, bytes: usize) -> io::Result<()> {
         // A read that reaches the limit suggests that more input is waiting, so larger reads would help.
         let has_reached_limit = bytes == self.max_read_bytes();
         if has_reached_limit {
@@ -151,7 +151,7 @@ impl<R: AsyncRead> Metered<R> {
     fn count_head(&mut self, bytes: usize) -> io::Result<()> {
         let Some(earlier_bytes) = self.head_bytes else { return Ok(()) };
         self.head_bytes = Some(earlier_bytes + bytes);
-        // Only the earlier reads are known to be all head. This read may end the head, and contain a body.
+        // Judge the head's size by the earlier reads alone. This read might end the head, and contain a body.
         if earlier_bytes < LONG_HEAD_BYTES {
             return Ok(());
         }
@@ -163,10 +163,11 @@ impl<R: AsyncRead> Metered<R> {
 
 impl<R: AsyncRead> Input<R> {
     pub(super) fn new(reader: R, account: &Account) -> Self {
-        // Hyper doubles its buffer whenever a read fills it, so stay one byte below its size.
+        // Hyper doubles its buffer whenever a read fills it, so read one byte less than the buffer holds.
         let max_first_read = FIRST_BUFFER_BYTES as u64 - 1;
         Self(Arc::new(Mutex::new(Metered {
-            // Detecting EOF needs only a one-byte buffer, and larger reads bypass the buffer.
+            // The `BufReader` lets `is_abandoned` look at the next byte without consuming it. One byte is
+            // enough for that, and hyper's reads bypass so small a buffer.
             reader: BufReader::with_capacity(1, reader.take(max_first_read)),
             buffer: account.empty(Use::Buffers),
             head_bytes: Some(0),
@@ -198,6 +199,6 @@ impl<R: AsyncRead + Unpin> AsyncRead for Input<R> {
         let mut metered = lock(&self.0);
         let before = into.filled().len();
         ready!(Pin::new(&mut metered.reader).poll_read(context, into))?;
-        Poll::Ready(metered.count(into.filled().len() - before))
+        Poll::Ready(metered.account_for_read(into.filled().len() - before))
     }
 }

@@ -328,8 +328,9 @@ impl Named {
         }
         let line = to_json_line(data)?;
         let receipt = self.publish_with(|letter| publish_corrected(stream, letter, &line))?;
-        // The id of a correction names only the stage and the event. So the original of a duplicate may be
-        // the correction of another dead letter.
+        // The stream drops a correction whose id it knows, and that id names only the stage and the event. If
+        // the stage has another dead letter for this event, the earlier correction might be that one's. The
+        // request then fails unless the data is the same.
         if !receipt.is_new() && self.has_sibling()? {
             ensure_same_correction(stream, receipt.wait()?, &line)?;
         }
@@ -340,8 +341,9 @@ impl Named {
     fn has_sibling(&self) -> Result<bool, ApiError> {
         let mut is_found = false;
         self.letters.read_while(0, |letter| {
-            let has_same_id = letter.consumer == self.stage && EventId::of(letter) == self.event;
-            is_found = has_same_id && scope(letter) != self.scope;
+            let has_same_stage_and_event = letter.consumer == self.stage && EventId::of(letter) == self.event;
+            // The scope includes a hash of the reason.
+            is_found = has_same_stage_and_event && scope(letter) != self.scope;
             !is_found
         })?;
         Ok(is_found)
@@ -421,7 +423,7 @@ impl Named {
             Ok(Some(event)) if event.id().is_some_and(|id| self.is_id_of_resend(id)) => false,
             // The sequence is free, or belongs to another event.
             Ok(_) => true,
-            // Retention has removed the event, which isn't a loss.
+            // Retention has removed the event, which isn't a loss. Any other read error is treated the same.
             Err(_) => false,
         }
     }
@@ -569,6 +571,7 @@ pub(super) async fn retry(
     // failover could keep the settlement and lose the retry.
     let Published { sequence, duplicate, .. } = response;
     let settle = move || {
+        // A duplicate is settled already, but that settlement might not be replicated yet. So always wait.
         if !duplicate {
             named.settle(&hosted, &[&named.scope], Settlement::Sent(sequence))?;
         }

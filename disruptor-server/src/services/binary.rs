@@ -55,8 +55,8 @@ impl<D: Declaration> BinaryFormat<D> {
         if *self.is_stored_as_sent.get_or_init(|| Binary::is_stored_unchecked(&input)) {
             return Ok(body);
         }
-        // Any other input is encoded again, which includes that check. It is refused if the log would store
-        // it as JSON, because a check of the JSON says nothing about postcard.
+        // Encode any other input again, which checks that it reads back the same. Refuse a type that the log
+        // stores as JSON: the check would then test the JSON, and not the postcard that the client has sent.
         let encode_result = Binary::refusing_json(|| connection.encode(&input)).map_err(stored_as_json)?;
         Ok(encode_result?)
     }

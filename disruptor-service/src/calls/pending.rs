@@ -257,7 +257,8 @@ impl<T> Pending<T> {
         self.is_waiting = true;
         block.waiters.push((self.index, waiter()));
         let deadline = self.deadline.to_instant(block.sealed_at);
-        // Keep the fixed time, so that a later wait doesn't restart a timeout.
+        // A timeout counts from now if the block isn't sealed yet. Store the resulting time, so that a later
+        // wait doesn't restart the timeout.
         self.deadline = Deadline::At(deadline);
         Progress::Waiting { deadline }
     }

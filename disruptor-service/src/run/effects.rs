@@ -71,7 +71,7 @@ pub(super) fn announce(log: &Stream, manifest: &Manifest) -> Result<bool, Failur
 }
 
 /// Sets `is_unknown_to_leader` for each effect that the leader's note doesn't list, and clears it for the
-/// others. On a standby, such an effect skips its calls instead of waiting for the leader.
+/// others. On a standby, an unlisted effect skips its calls instead of waiting for the leader.
 /// If the note is missing or can't be read, nothing changes.
 pub(super) fn compare(log: &Stream, ports: &Ports, manifest: &Manifest) {
     if !ports.effects.is_empty()
@@ -86,8 +86,10 @@ pub(super) fn compare(log: &Stream, ports: &Ports, manifest: &Manifest) {
 /// Repeats [`compare`] if the leader's list of effects has changed, so that an effect on a standby stops
 /// skipping calls once the leader has that effect too.
 ///
-/// Call this before each batch. A standby gets a leader's list before that leader's calls, so the effect
-/// skips none of those calls. `known_version` is the version of the list's note at the last comparison.
+/// Call this before each batch. A new leader's list reaches a standby before that leader's calls do. So if
+/// the new leader has the effect, the standby stops skipping before the first of those calls.
+///
+/// `known_version` is the version of the list's note at the last comparison.
 pub(super) fn follow(log: &Stream, ports: &Ports, manifest: &Manifest, known_version: &mut Option<u64>) {
     let is_any_skipping = ports.effects.iter().any(|port| port.is_unknown_to_leader.get());
     if !is_any_skipping {

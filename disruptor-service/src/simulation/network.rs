@@ -129,7 +129,8 @@ struct Sent {
 pub(super) struct Network<'a> {
     names: Vec<&'a str>,
     services: Services<'a>,
-    settled: &'a [Settled],
+    /// What must hold whenever no message is waiting.
+    conditions: &'a [Settled],
     channels: Vec<Channel>,
     sent: Vec<Sent>,
     /// The service that the steps concern.
@@ -140,16 +141,16 @@ impl<'a> Network<'a> {
     /// Runs a case. A counterexample ends with the step that showed the fault.
     pub(super) fn run(
         members: &[&'a dyn Member],
-        settled: &'a [Settled],
+        conditions: &'a [Settled],
         case: &Case,
         report: &mut Report,
     ) -> Result<(), Counterexample> {
         let mut begun_steps = 0;
-        let result = Self::new(members, settled).and_then(|mut network| {
+        let result = Self::new(members, conditions).and_then(|mut network| {
             for step in &case.0 {
                 begun_steps += 1;
                 network.step(step, report)?;
-                network.check_if_settled()?;
+                network.check_conditions()?;
             }
             network.finish(report)
         });
@@ -161,12 +162,12 @@ impl<'a> Network<'a> {
         })
     }
 
-    fn new(members: &[&'a dyn Member], settled: &'a [Settled]) -> Result<Self, Found> {
+    fn new(members: &[&'a dyn Member], conditions: &'a [Settled]) -> Result<Self, Found> {
         let names: Vec<_> = members.iter().map(|member| member.name()).collect();
         // A service that is simulated alone has no channels, so its messages stay in its outboxes.
         let channels = if members.len() > 1 { Self::channels_between(members, &names)? } else { Vec::new() };
         let services = Services(members.iter().map(|member| member.start()).collect::<Result<_, _>>()?);
-        Ok(Self { names, services, settled, channels, sent: Vec::new(), current: 0 })
+        Ok(Self { names, services, conditions, channels, sent: Vec::new(), current: 0 })
     }
 
     /// Creates a channel from each service to each of its targets. Fails if two services have the same name,
@@ -200,6 +201,7 @@ impl<'a> Network<'a> {
         members: &[&'a dyn Member],
         names: &[&str],
     ) -> Result<usize, Found> {
+        // `reason` begins with the sender's name, and ends with advice. Add `Simulation::named` as a remedy.
         resolve(sender, target, names, |index| members[index].input())
             .map_err(|reason| Found(Fault::Failure, format!("The service {reason}, or call `named`.")))
     }
@@ -306,12 +308,12 @@ impl<'a> Network<'a> {
         })
     }
 
-    /// Checks the conditions in `self.settled`. They need to hold only while no message is waiting.
-    fn check_if_settled(&self) -> Result<(), Found> {
-        if self.settled.is_empty() || !self.is_settled() {
+    /// Checks `self.conditions`. Does nothing while a message is waiting, because they needn't hold then.
+    fn check_conditions(&self) -> Result<(), Found> {
+        if self.conditions.is_empty() || !self.is_settled() {
             return Ok(());
         }
-        for Settled { name, holds } in self.settled {
+        for Settled { name, holds } in self.conditions {
             let detail = match catch(|| holds(&self.services)) {
                 Ok(true) => continue,
                 Ok(false) => String::new(),
@@ -325,7 +327,7 @@ impl<'a> Network<'a> {
     }
 
     /// Ends a case. This runs each service's final checks, and delivers messages without faults until none is
-    /// waiting. It then checks the deliveries, and the conditions in `self.settled`.
+    /// waiting. It then checks the deliveries, and `self.conditions`.
     fn finish(&mut self, report: &mut Report) -> Result<(), Found> {
         for index in 0..self.names.len() {
             self.on(index, |service| service.finish(report))?;
@@ -333,7 +335,7 @@ impl<'a> Network<'a> {
         for _ in 0..MAX_FINAL_ROUNDS {
             if self.is_settled() {
                 self.check_deliveries()?;
-                return self.check_if_settled();
+                return self.check_conditions();
             }
             for channel in 0..self.channels.len() {
                 self.send(channel, Fate::Delivered, report)?;

@@ -28,7 +28,8 @@ impl Letter {
 impl GroupState {
     /// Writes the dead letters of all failed events, and finishes these events.
     pub(super) fn write_dead_letters(&mut self) -> Result<(), GroupError> {
-        // A dead letter has a copy of its event. If retention has removed that event, it is skipped instead.
+        // A dead letter needs a copy of its event. So a failed event that retention has removed gets no dead
+        // letter, and counts as expired.
         self.skipping_missing(|this| {
             while !this.dispatcher.failed.is_empty() {
                 this.write_next_letters()?;
@@ -44,9 +45,9 @@ impl GroupState {
         let failed = letters.iter().map(Letter::as_failed);
         if let Err(error) = DeadLetters::of(&self.core).and_then(|it| it.add(&self.stage, failed)) {
             if matches!(error, Error::Io { .. } | Error::Journal(_)) {
-                // The disk may be full, and retention can free it only if workers acknowledge events. But
-                // every `refresh` of the group would fail here again. So turn the failed events into delayed
-                // ones, which need no dead letter for now.
+                // Turn the failed events into delayed ones, which need no dead letter for now. Otherwise
+                // every `refresh` of the group would fail here again. The group must keep working: if the
+                // disk is full, retention can free it only after workers have acknowledged events.
                 self.dispatcher.postpone_failed(self.now());
                 self.version += 1;
             }

@@ -247,9 +247,9 @@ impl<'a> ReadPlan<'a> {
 
     /// Returns a body of server-sent events. `resume` is the id of the event before the first requested one.
     fn server_sent_body(&self, reading: Reading, resume: LastEvent) -> Body {
-        // A browser reconnects with the last id that it has received, so send `resume` first to a browser
-        // that has none. Don't send it if that event doesn't exist yet: at a reconnect, the server would take
-        // the id for another pipeline's, and reject it.
+        // A browser reconnects with the last id that it has received. If it has none yet, send `resume`
+        // before any event. The exception is a `resume` whose event doesn't exist yet: at a reconnect, the
+        // server would reject that id as belonging to another pipeline.
         let browser_has_id = self.beginning.last.is_some();
         let sends_id = !browser_has_id && resume.sequence < self.hosted.pipeline.stream().committed();
         let greeting = if sends_id { Some(id_block(resume)) } else { None };

@@ -73,19 +73,19 @@ pub(super) struct Program {
     output: ChildStdout,
     errors: ChildStderr,
     /// The program's standard output that hasn't been consumed. `read` appends to it.
-    answers: Vec<u8>,
+    received: Vec<u8>,
     /// The last bytes of the program's stderr.
     stderr_tail: Vec<u8>,
     /// The total number of bytes written to the program.
     written_bytes: u64,
     /// The part of `written_bytes` that precedes the current batch.
-    earlier_bytes: u64,
+    bytes_before_batch: u64,
     /// The thread that reads the input, if one was seen.
     reader: Option<Reader>,
     /// Whether the program may still have been starting when it received the current lines.
     may_be_starting: bool,
     /// Whether a line that isn't JSON has proved to be a response.
-    answers_text: bool,
+    responds_with_text: bool,
 }
 
 /// The result of polling a pipe.
@@ -144,13 +144,13 @@ impl Program {
             input: Some(input),
             output,
             errors,
-            answers: Vec::new(),
+            received: Vec::new(),
             stderr_tail: Vec::new(),
             written_bytes: 0,
-            earlier_bytes: 0,
+            bytes_before_batch: 0,
             reader: None,
             may_be_starting: true,
-            answers_text: false,
+            responds_with_text: false,
         })
     }
 
@@ -162,7 +162,7 @@ impl Program {
         loop {
             // `settle` also returns as soon as there is output, so repeat it until it returns without any.
             self.settle(deadline)?;
-            if self.answers.is_empty() {
+            if self.received.is_empty() {
                 break;
             }
             self.discard_banner();
@@ -179,7 +179,7 @@ impl Program {
     /// Discards the output so far, and logs its beginning.
     fn discard_banner(&mut self) {
         let name = &self.name;
-        let banner = quote(&std::mem::take(&mut self.answers));
+        let banner = quote(&std::mem::take(&mut self.received));
         log(format_args!("ignoring {banner}, which the program `{name}` wrote before its first event"));
     }
 
@@ -187,14 +187,14 @@ impl Program {
     pub(super) fn check_quiet(&mut self) -> Result<(), Trouble> {
         self.read()?;
         let may_be_from_earlier_batch = true;
-        if self.answers.is_empty() { Ok(()) } else { Err(self.surplus(may_be_from_earlier_batch)) }
+        if self.received.is_empty() { Ok(()) } else { Err(self.surplus(may_be_from_earlier_batch)) }
     }
 
     /// Returns the trouble for a program that has written more lines than it received. The current events are
     /// blamed, unless the extra line may belong to an earlier batch, or may be a late banner.
     fn surplus(&self, may_be_from_earlier_batch: bool) -> Trouble {
         let name = &self.name;
-        let output = quote(&self.answers);
+        let output = quote(&self.received);
         let reason = format!(
             "the program `{name}` was stopped: it wrote more lines than it received, including {output}; \
              only responses may go to its standard output"
@@ -218,7 +218,7 @@ impl Program {
     }
 
     /// Waits until the program blocks on its input, writes output or exits, but not beyond the deadline. Any
-    /// output is appended to `self.answers`. This also updates `self.reader`.
+    /// output is appended to `self.received`. This also updates `self.reader`.
     fn settle(&mut self, deadline: Instant) -> Result<(), Trouble> {
         for round in 0_u32.. {
             // Check this before the read. Otherwise the program could write and go idle between the two, and
@@ -240,6 +240,7 @@ impl Program {
                 self.read()?;
                 break;
             }
+            // No pipe signals that the program has blocked, so sleep briefly and look again.
             let had_time_left = self.back_off(round, deadline)?;
             if !had_time_left {
                 // Forget the thread that was watched, because it may be the wrong one.
@@ -266,13 +267,12 @@ impl Program {
 
     /// Waits a few milliseconds for output. Returns false, without waiting, if the deadline has passed.
     fn back_off(&self, round: u32, deadline: Instant) -> Result<bool, Trouble> {
-        // No pipe signals that the program has blocked, so the caller must poll. The delay grows with `round`
-        // from 1 ms to 20 ms. The caller may have spent its first `YIELDING_ROUNDS` rounds yielding, and the
-        // `%` makes the delay start at 1 ms after those too.
+        // The delay grows with `round`, from 1 ms to 20 ms. With a known `Reader`, `settle` first calls this
+        // in round `YIELDING_ROUNDS`. The `%` makes the delay start at 1 ms in that case too.
         let millis = u64::from(round % YIELDING_ROUNDS).clamp(1, 20);
         let delay = Duration::from_millis(millis);
-        let has_input = false;
-        let has_waited = self.wait(has_input, deadline.min(Instant::now() + delay))?;
+        let has_more_to_send = false;
+        let has_waited = self.wait(has_more_to_send, deadline.min(Instant::now() + delay))?;
         // `wait` returns false if its own deadline had passed before it began. That may have been only the
         // short delay, so check the real deadline too.
         Ok(has_waited || Instant::now() < deadline)
@@ -299,11 +299,10 @@ impl Program {
         let had_earlier_batch = self.written_bytes > 0;
         // If no `Reader` shows when the program is done, an earlier batch's stray line may arrive only now.
         let may_be_from_earlier_batch = had_earlier_batch && self.reader.is_none();
-        // Mark where this batch begins. If the program fails, this shows whether it had read any of the
-        // batch.
-        self.earlier_bytes = self.written_bytes;
+        // If the program fails, `has_read_any` uses this to tell whether the batch can be the cause.
+        self.bytes_before_batch = self.written_bytes;
         let sent_bytes = self.exchange(lines, count, timeout)?;
-        // Note now how much of the batch the program has read. If it has given all responses without reading
+        // Measure this at once, before the program reads on. If it has given all responses without reading
         // all lines, one of the responses may be a stray line.
         let intake = self.intake(lines, sent_bytes);
         let Some(answers) = self.split_answers(count) else {
@@ -313,12 +312,13 @@ impl Program {
         if has_stray_line {
             return Err(self.surplus(may_be_from_earlier_batch));
         }
-        self.answers.clear();
+        self.received.clear();
         self.may_be_starting = false;
         Ok(answers)
     }
 
-    /// Returns how far `lines` have got, of which `sent_bytes` were written.
+    /// Returns how much of the batch `lines` the program has read. The batch's first `sent_bytes` bytes were
+    /// written to the pipe.
     fn intake(&self, lines: &[u8], sent_bytes: usize) -> Intake {
         if sent_bytes < lines.len() {
             Intake::Unsent
@@ -331,7 +331,7 @@ impl Program {
 
     /// Returns the lines of the output, or `None` if anything follows the first `count` lines.
     fn split_answers(&self, count: usize) -> Option<Vec<Vec<u8>>> {
-        let mut answers: Vec<_> = self.answers.split(|byte| *byte == b'\n').map(<[u8]>::to_vec).collect();
+        let mut answers: Vec<_> = self.received.split(|byte| *byte == b'\n').map(<[u8]>::to_vec).collect();
         let after_last_newline = answers.pop().unwrap_or_default();
         let has_surplus = answers.len() > count || !after_last_newline.is_empty();
         if has_surplus { None } else { Some(answers) }
@@ -345,9 +345,9 @@ impl Program {
         intake: Intake,
         timeout: Duration,
     ) -> Result<bool, Trouble> {
-        let answered_bytes = self.answers.len();
+        let answered_bytes = self.received.len();
         self.settle_after(answers, intake, timeout)?;
-        let has_written_more = self.answers.len() > answered_bytes;
+        let has_written_more = self.received.len() > answered_bytes;
         // If every line has a response before the program has read all lines, one response is a stray line.
         Ok(has_written_more || self.is_still_unread(intake))
     }
@@ -371,7 +371,7 @@ impl Program {
         self.unread() < last_line_bytes as u64
     }
 
-    /// Writes and reads in turns, until at least `count` lines have arrived in `self.answers`. Each new line
+    /// Writes and reads in turns, until at least `count` lines have arrived in `self.received`. Each new line
     /// restarts the `timeout`. Returns how many bytes of `lines` were written.
     fn exchange(&mut self, lines: &[u8], count: usize, timeout: Duration) -> Result<usize, Trouble> {
         let mut sent_bytes = 0;
@@ -380,22 +380,22 @@ impl Program {
         let mut deadline = Instant::now() + timeout;
         while answered_lines < count {
             sent_bytes += self.write(&lines[sent_bytes..])?;
-            let has_input = sent_bytes < lines.len();
+            let has_more_to_send = sent_bytes < lines.len();
             let arrival = self.read()?;
-            let new_lines = memchr::memchr_iter(b'\n', &self.answers[searched_bytes..]).count();
-            searched_bytes = self.answers.len();
+            let new_lines = memchr::memchr_iter(b'\n', &self.received[searched_bytes..]).count();
+            searched_bytes = self.received.len();
             if new_lines > 0 {
                 answered_lines += new_lines;
                 deadline = Instant::now() + timeout;
             } else if arrival == Arrival::End {
                 return Err(self.ended());
             } else if arrival == Arrival::Nothing {
-                let had_time_left = self.wait(has_input, deadline)?;
+                let had_time_left = self.wait(has_more_to_send, deadline)?;
                 if !had_time_left {
                     return Err(self.timed_out(timeout));
                 }
             }
-            if self.answers.len() > MAX_ANSWER_BYTES {
+            if self.received.len() > MAX_ANSWER_BYTES {
                 return Err(self.failed(&format!("its response exceeds {} MiB", MAX_ANSWER_BYTES >> 20)));
             }
         }
@@ -431,11 +431,12 @@ impl Program {
         }
         // Nothing shows when the program is done, so a wait may take its full time. Wait only briefly, and
         // only in the two cases below.
-        let is_first_text = !self.answers_text && answers.iter().any(|answer| is_text(answer));
+        let is_first_text = !self.responds_with_text && answers.iter().any(|answer| is_text(answer));
         if is_first_text {
-            // The program's first response that isn't JSON may be a log line, with the real response still to
-            // come. If nothing follows, the program responds with text, so later text needs no wait.
-            self.answers_text = true;
+            // The first response that isn't JSON might be a log line, with the real response still to come.
+            // If nothing follows, the program responds with text, so later text needs no wait. The flag can
+            // be set before the wait, because a stray line ends the program anyway.
+            self.responds_with_text = true;
             return self.settle_within(SUSPICION_TIME.min(timeout));
         }
         if self.may_be_starting {
@@ -469,7 +470,7 @@ impl Program {
         }
     }
 
-    /// Reads once from each of the program's pipes, without blocking. Appends its stdout to `self.answers`,
+    /// Reads once from each of the program's pipes, without blocking. Appends its stdout to `self.received`,
     /// and keeps the end of its stderr for error messages. The result describes only stdout.
     fn read(&mut self) -> Result<Arrival, Trouble> {
         let mut part = [0; 64 << 10];
@@ -482,7 +483,7 @@ impl Program {
         match self.output.read(&mut part) {
             Ok(0) => Ok(Arrival::End),
             Ok(read) => {
-                self.answers.extend_from_slice(&part[..read]);
+                self.received.extend_from_slice(&part[..read]);
                 Ok(Arrival::Some)
             }
             Err(error) if [ErrorKind::WouldBlock, ErrorKind::Interrupted].contains(&error.kind()) => {
@@ -492,17 +493,16 @@ impl Program {
         }
     }
 
-    /// Waits until the program writes, but not beyond the deadline. `has_input` means that the caller has
-    /// more to send, so room in the program's input ends the wait too. Returns false only if the deadline had
-    /// passed before the call.
-    fn wait(&self, has_input: bool, deadline: Instant) -> Result<bool, Trouble> {
+    /// Waits until the program writes, but not beyond the deadline. With `has_more_to_send`, room in the
+    /// program's input ends the wait too. Returns false only if the deadline had passed before the call.
+    fn wait(&self, has_more_to_send: bool, deadline: Instant) -> Result<bool, Trouble> {
         let left = deadline.saturating_duration_since(Instant::now());
         if left.is_zero() {
             return Ok(false);
         }
         let mut pipes =
             vec![PollFd::new(&self.output, PollFlags::IN), PollFd::new(&self.errors, PollFlags::IN)];
-        if has_input && let Some(input) = &self.input {
+        if has_more_to_send && let Some(input) = &self.input {
             pipes.push(PollFd::new(input, PollFlags::OUT));
         }
         let limit = Timespec { tv_sec: left.as_secs() as i64, tv_nsec: left.subsec_nanos().into() };
@@ -543,7 +543,7 @@ impl Program {
     /// failure.
     fn has_read_any(&self) -> bool {
         let read_in_all_batches = self.written_bytes.saturating_sub(self.unread());
-        read_in_all_batches > self.earlier_bytes
+        read_in_all_batches > self.bytes_before_batch
     }
 
     /// Returns the last line of the program's stderr as `: LINE`, to end an error message, or an empty
@@ -560,7 +560,7 @@ impl Program {
         while Instant::now() < deadline {
             // Keep draining the output, because the program can't exit while it is blocked on a full pipe.
             let _ = self.read();
-            self.answers.clear();
+            self.received.clear();
             match self.child.try_wait() {
                 Ok(None) => thread::sleep(Duration::from_millis(1)),
                 Ok(status) => return status,

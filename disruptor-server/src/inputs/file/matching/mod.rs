@@ -315,18 +315,18 @@ impl Matcher<'_> {
         Ok(found != Some(expected))
     }
 
-    /// Matches the entry at `index` to the known file at `known`, of which it is a rewritten version: it
-    /// begins with the events that were published, but its bytes differ. The stored offsets no longer apply,
-    /// so the file is read from its start, skipping those events. Copies of the old bytes no longer count as
-    /// copies of this file.
-    fn restart(&mut self, known: usize, index: usize) -> io::Result<()> {
-        self.all.files[known].rewind();
-        let number = self.all.files[known].number;
+    /// Matches the entry at `index` to the known file at `at`, which was rewritten: the entry begins with the
+    /// events that were published, but its bytes differ.
+    fn restart(&mut self, at: usize, index: usize) -> io::Result<()> {
+        // The stored offsets no longer apply. Read the file from its start, skipping the published events.
+        self.all.files[at].rewind();
+        let number = self.all.files[at].number;
+        // Copies of the old bytes no longer count as copies of this file.
         for copy in self.all.files.iter_mut().filter(|it| it.copy_of == Some(number)) {
             copy.copy_of = None;
         }
         self.result.rewritten.push(number);
-        self.assign(known, index)
+        self.assign(at, index)
     }
 
     /// Whether a program presumably writes to this file. Such a file is never treated as a copy.
@@ -339,8 +339,8 @@ impl Matcher<'_> {
         if !is_pattern {
             return true;
         }
-        // A pattern may match rotated files and copies too. So the name must not look rotated, and a known
-        // file that isn't a copy must have been first found under this name.
+        // A pattern can match rotated files and copies too, so matching the path isn't enough. Trust only a
+        // name that doesn't look rotated, and under which the input has discovered an original.
         !self.has_rotated_name(entry) && self.is_first_name_of_original(&entry.name)
     }
 
@@ -444,7 +444,7 @@ impl Matcher<'_> {
     }
 
     /// Adds the entry at `index` to the `queue` of entries to be matched. A file that predates the input is
-    /// recorded as skipped instead, and one without content is ignored.
+    /// left out instead, and one without content is ignored.
     fn queue_or_leave_out(&mut self, index: usize, queue: &mut Vec<(Rank, usize)>) -> io::Result<()> {
         // Read the file's size again. The file may be a copy that is still being written, and its size must
         // be measured later than its original's. The copy then either has the original's last lines, or will
@@ -458,7 +458,8 @@ impl Matcher<'_> {
             return self.leave_out(index, None);
         }
         let length = entry.fingerprint()?.length;
-        // Read the first bytes now, so that a failure is recorded as an error of this entry.
+        // Cache the first bytes now, so that a failure is recorded as an error of this entry. `Starts::new`
+        // needs them later, and ignores errors.
         entry.start()?;
         let rank = Rank {
             has_rotated_name: self.has_rotated_name(entry),
@@ -545,17 +546,17 @@ impl Matcher<'_> {
         if known.is_invalid {
             return self.is_rewritten(known, entry);
         }
-        // No error is stored, so the fault is only suspected. Accept only the same inode under a new name. A
-        // file that has kept its name may instead have been copied and truncated, which `match_by_content`
-        // decides later.
+        // No error is stored, and `may_have_unstored_error` only suspects one. So accept only the same inode
+        // under a new name. A file that has kept its name might instead have been copied and truncated, which
+        // `match_by_content` decides later.
         let is_renamed = known.name != entry.name && known.id.is_same(&entry.id);
         if is_renamed { self.is_rewritten(known, entry) } else { Ok(false) }
     }
 
     /// Continues the known file at `at` in its corrected version, which is the entry at `index`.
     fn switch_to_correction(&mut self, at: usize, index: usize) -> io::Result<()> {
-        // An editor may have kept the faulty file as a backup, which its inode has already matched. That
-        // backup is skipped from now on.
+        // An editor may have kept the faulty file as a backup, which `match_by_inode` has then matched to
+        // this record. The record now goes to the correction, so the backup gets a left-out one of its own.
         let backup = self.entry_of[at];
         self.restart(at, index)?;
         if let Some(backup) = backup {
@@ -664,7 +665,7 @@ impl Matcher<'_> {
         self.link(at, index);
         match self.assign(at, index) {
             // Ignore a read error. This file is skipped anyway, and its inode is enough to recognize it
-            // later.
+            // later. `NotFound` is passed on, because it means that the whole scan is out of date.
             Err(error) if error.kind() != ErrorKind::NotFound => Ok(()),
             result => result,
         }
@@ -687,13 +688,13 @@ impl Matcher<'_> {
             let is_undecided = postponed_names.contains(&known.name) || self.awaited.contains(&known.number);
             let is_worth_waiting = self.rules.waits && (is_undecided || may_reappear(known, inheritance));
             if is_worth_waiting {
-                // Keep waiting. `is_elsewhere` applies only to a file that is gone.
+                // The file stays missing. Only a file that is gone can have this flag (see below).
                 known.is_elsewhere = false;
                 continue;
             }
             known.is_gone = true;
-            // An inherited file of a pattern is gone only on this server. The server that has read it may
-            // still have it, and `is_elsewhere` makes a later leader expect it again.
+            // If the input's path is a pattern, an inherited file is gone only on this server. The server
+            // that has read the file might still have it, so `is_elsewhere` tells later leaders to expect it.
             known.is_elsewhere = inheritance == Inheritance::FileOfPattern;
             // The file is replaced if this server had it, and another file now has its name.
             if inheritance == Inheritance::NotInherited && listed_names.contains(&known.name) {
