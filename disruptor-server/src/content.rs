@@ -104,7 +104,8 @@ fn may_be_mislabelled_json(event: &Event<'_>) -> bool {
 }
 
 impl<'a> Data<'a> {
-    /// Classifies bytes of an unknown type. They are JSON if they are one value on one line.
+    /// Classifies bytes of an unknown type. They are JSON if they are one value on one line. JSON is shown
+    /// unchanged, so a line break in it would split a line of NDJSON.
     pub(crate) fn guess(bytes: &'a [u8]) -> Self {
         match str::from_utf8(bytes) {
             Err(_) => Self::Binary(bytes),

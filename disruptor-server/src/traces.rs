@@ -51,8 +51,8 @@ fn is_set_to(name: &str, wanted: &str) -> bool {
 
 /// Returns the URL to which the spans are sent.
 fn traces_url(collector: &str) -> String {
-    // `collector` comes from a flag, from the program, or from one of the two variables below. If it comes
-    // from a variable, the one for traces wins over the general one. Otherwise both are ignored.
+    // The variable for traces overrides the general variable, but not a URL from a flag or from the program.
+    // The caller doesn't say where `collector` comes from, so compare it with the values of both variables.
     if let Some(url) = variable("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT") {
         let is_collector_from_environment =
             url == collector || is_set_to("OTEL_EXPORTER_OTLP_ENDPOINT", collector);

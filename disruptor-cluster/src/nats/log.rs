@@ -156,9 +156,9 @@ impl Log {
         self.get_surely(number).await
     }
 
-    /// Returns the record with this number from the NATS server that leads the log, which never lags. The
-    /// caller must know that the record before it was written. If the log ends before that earlier record,
-    /// NATS has lost records, and this fails with `Error::Log`.
+    /// Returns the record `number` from the NATS server that leads the log, which never lags. The caller must
+    /// know that the record `number - 1` was written. So if the log ends before `number - 1`, NATS has lost
+    /// records, and this fails with `Error::Log`.
     pub(crate) async fn get_surely(&self, number: u64) -> Result<Entry, Error> {
         let state = self.state().await?.ok_or_else(leaderless)?;
         let has_lost_previous_record = state.last_sequence + 1 < number;
@@ -276,10 +276,11 @@ impl Log {
         let response = self.ask("inspect the log", REQUEST_TIMEOUT, self.request_info()).await?;
         match response {
             Ok(info) => Ok(info),
-            // JetStream responded that the log doesn't exist, so it has lost the log.
+            // Every error response from JetStream has the kind `Other`, including "stream not found". So the
+            // log may be lost. `provision_log` checks that, and only opens a log that still exists.
             Err(error) if error.kind() == RequestErrorKind::Other => {
-                let created = self.cluster.provision_log(&self.pipeline, self.id).await?;
-                Ok(created.cached_info().clone())
+                let stream = self.cluster.provision_log(&self.pipeline, self.id).await?;
+                Ok(stream.cached_info().clone())
             }
             Err(error) => Err(Error::nats("inspect the log", error)),
         }

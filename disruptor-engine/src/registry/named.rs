@@ -77,10 +77,10 @@ impl Named {
         let is_new = !directory.is_dir();
         files::create_directories(&directory).map_err(Error::io("create", &directory))?;
         let torn = check_files(&directory, findings)?;
-        let stored = Record::open(&directory.join(POSITION))?;
-        let position = stored.stored().map(|it| it.sequence);
-        let counts = stored.stored().map(|it| it.counts).unwrap_or_default();
-        let last_outcome = stored.stored().and_then(|it| it.last_outcome);
+        let position_file = Record::open(&directory.join(POSITION))?;
+        let position = position_file.stored().map(|it| it.sequence);
+        let counts = position_file.stored().map(|it| it.counts).unwrap_or_default();
+        let last_outcome = position_file.stored().and_then(|it| it.last_outcome);
         let exceptions = Exceptions::open(&directory.join(OUTCOMES), last_outcome, memory)?;
         let has_slots = name.starts_with(GROUP_PREFIX) || name.starts_with(CHANGES_PREFIX);
         let slots = if has_slots { Some(Slots::open(&directory)?) } else { None };
@@ -106,7 +106,7 @@ impl Named {
             saves: AtomicU64::new(0),
             saving: Mutex::new(slots),
             is_reading: AtomicBool::new(false),
-            stored: Mutex::new(stored),
+            stored: Mutex::new(position_file),
             exceptions: Mutex::new(exceptions),
             before,
             upstream,
@@ -146,9 +146,9 @@ impl Named {
         self.fence.guard(|| lock(&self.exceptions).add(sequence, outcome))
     }
 
-    /// Encodes about `max_bytes` of the exceptions in `from..limit` for a replica, followed by the counts if
-    /// those apply. Returns the records, and the sequence up to which they are complete. Returns `None` if
-    /// the consumer has never started.
+    /// Encodes about `max_bytes` of the exceptions in `from..limit` as records for a replica. The counts of
+    /// the consumer's outcomes may follow. Returns the records, and the sequence up to which they are
+    /// complete. Returns `None` if the consumer has never started.
     pub(crate) fn export(
         &self,
         from: Sequence,
@@ -158,9 +158,10 @@ impl Named {
         let (position, counts) = self.counts()?;
         let handled_end = position.min(limit);
         let (mut records, end) = lock(&self.exceptions).records(from, handled_end, max_bytes);
-        // The counts cover all events below the position, so they don't fit records that end earlier.
+        // The counts cover all events below the position. So send them only if the records get that far.
         let reaches_position = end == position;
-        // If every event is `uncounted`, the counts say no more than the position.
+        // `uncounted` is how far the position has moved without counts. If that is all there is, the replica
+        // can derive the counts from the position.
         let has_counted_events = counts.uncounted < counts.total();
         if reaches_position && has_counted_events {
             records.extend(outcome::encode_counts(position, &counts));
@@ -192,8 +193,8 @@ impl Named {
         self.fence.guard(|| {
             let mut exceptions = lock(&self.exceptions);
             exceptions.sync(position)?;
-            // `witness` returns the sequence of the last exception below the position. It is stored too, so
-            // that damage to the file of exceptions can be detected.
+            // Store the sequence of the last exception with the position, so that damage to the file of
+            // exceptions can be detected. `witness` returns that sequence, and creates no witness file.
             let last_outcome = exceptions.witness(position);
             drop(exceptions);
             files::point("position.store");
@@ -367,8 +368,8 @@ impl Named {
     }
 
     /// Returns the first event that the consumer may need after a restart, or `None` if it has never started.
-    /// Retention keeps the events from there on. On a standby, `released` says that the leader has removed
-    /// the events below it, as in [`Options::release_before`](crate::Options::release_before).
+    /// Retention keeps the events from there on. On a standby, the leader has removed the events below
+    /// `released`, as in [`Options::release_before`](crate::Options::release_before).
     pub(super) fn needed(&self, released: Sequence) -> Option<Sequence> {
         let position = self.lowest_position()?;
         let snapshot = self.snapshot();
@@ -435,10 +436,12 @@ impl Named {
     /// changed.
     fn move_back_for_replay(&self, events: &Range<Sequence>) -> bool {
         let Some((position, Counts { expired, .. })) = self.counts() else { return false };
-        // `expired` counts the events that retention removed before the consumer got them. They are taken to
-        // be the stream's first events, so their count is also the sequence at which a replay can begin.
+        // A replay begins after the `expired` events, which retention removed before the consumer got them.
+        // Only their number is known, so assume that they had the sequences `0..expired`.
         let end_of_expired = expired.cast_signed();
-        let to = events.start.max(end_of_expired).min(events.end);
+        let replay_start = events.start.max(end_of_expired);
+        // The truncation may have cut the stream back to before the end of the expired events.
+        let to = replay_start.min(events.end);
         let is_ahead = position > to;
         if is_ahead {
             self.restart_at(to, expired);
@@ -486,7 +489,8 @@ impl Named {
 }
 
 /// Reports any damage to a consumer's files, and fails if its position or its outcomes can't be trusted.
-/// Returns the file of which one of the two copies is unreadable, if there is such a file.
+/// The position and a group's state are each stored in two copies. If one copy is unreadable, this succeeds,
+/// and returns the path of the file with that copy.
 fn check_files(directory: &Path, findings: &Findings) -> Result<Option<PathBuf>, Error> {
     let Some(flaw) = inspect::inspect(directory)? else { return Ok(None) };
     if let Some(damage) = flaw.damage() {
@@ -511,12 +515,12 @@ fn read_snapshot_sequence(directory: &Path, slots: Option<&Slots>) -> Result<Opt
     {
         return Ok(Some(Sequence::from_le_bytes(*next)));
     }
-    // An earlier release may have saved a group's state in this file, too.
+    // Other consumers have their state in the file `snapshot`. So may a group that an earlier release saved.
     let path = directory.join(SNAPSHOT);
     let next = files::read_sequence(&path)?;
     if next.is_some() {
-        // The process may have crashed during the last save, before it synced the directory and added the
-        // witness. Do both now. Otherwise a power failure could undo a state on which this process has acted.
+        // An earlier process may have crashed during its save, before it synced the directory and added the
+        // witness. Do both now, or a power failure could undo that save after this process has relied on it.
         files::sync_parent(&path).map_err(Error::io("sync", directory))?;
         files::add_witness(&path);
     }

@@ -25,7 +25,7 @@ struct Unfinished {
     /// These didn't finish in time.
     late: Vec<String>,
     /// These had no running replication to tell.
-    stopped: Vec<String>,
+    not_running: Vec<String>,
 }
 
 impl Cluster {
@@ -46,7 +46,7 @@ impl Cluster {
     /// Hands over all pipelines that this server leads, stops replicating the remaining pipelines, and leaves
     /// the gossip. Returns the names of the pipelines that didn't finish in time.
     pub(crate) fn stop(&self, limit: Duration) -> Vec<String> {
-        let unfinished = self.end(limit, Replication::stop);
+        let unfinished = self.end_replications(limit, Replication::stop);
         self.membership.leave();
         unfinished.late
     }
@@ -75,12 +75,12 @@ impl Cluster {
     /// Gives up this server's votes on the pipelines, and then on the list of pipelines. Returns the names of
     /// those on which it may still have a vote.
     fn give_up_votes(&self, limit: Duration) -> Vec<String> {
-        let Unfinished { late, stopped } = self.end(limit, Replication::leave);
+        let Unfinished { late, not_running } = self.end_replications(limit, Replication::leave);
         let mut still_voting = late;
-        // The replicas in `stopped` weren't running, so they couldn't give up their votes. On NATS, they
-        // remain voters. On Raft, a pipeline drops an absent voter by itself once the list has dropped it.
+        // A replica that wasn't running couldn't give up its vote. On NATS, it remains a voter. On Raft, its
+        // pipeline drops it without being asked, once this server is no longer a voter of the list.
         if !self.is_raft() {
-            still_voting.extend(stopped);
+            still_voting.extend(not_running);
         }
         let has_left_list = self.backend().leave(limit);
         if !has_left_list {
@@ -130,8 +130,9 @@ impl Cluster {
     /// request to a replica that is closed.
     fn show_as_left(&self) {
         for name in self.replica_names() {
-            // The pipeline isn't open. `fail` stores the reason that requests for it get as their error.
-            if self.pipelines.get(&name).is_none() {
+            let is_closed = self.pipelines.get(&name).is_none();
+            if is_closed {
+                // `fail` stores the error with which requests for this pipeline are answered.
                 self.pipelines.fail(&name, vec![Problem::new(LEFT).help(LEFT_HELP)]);
             }
         }
@@ -140,9 +141,9 @@ impl Cluster {
 
     /// Marks this server as stopping, and calls `end` on all running replications in parallel. `end` is
     /// `Replication::stop` or `Replication::leave`, and returns whether it has finished within `limit`.
-    fn end(&self, limit: Duration, end: fn(Replication, Duration) -> bool) -> Unfinished {
+    fn end_replications(&self, limit: Duration, end: fn(Replication, Duration) -> bool) -> Unfinished {
         lock(&self.state).is_stopping = true;
-        // Write what has changed in each replica's entry of the list to this server's own copy on disk.
+        // This server keeps a record of each replica in the pipeline's directory. Write the changed ones.
         self.save_records();
         let mut unfinished = Unfinished::default();
         let mut threads = Vec::new();
@@ -150,7 +151,7 @@ impl Cluster {
             if let Some(replication) = replica.replication.take() {
                 threads.push((name.clone(), thread::spawn(move || end(replication, limit))));
             } else {
-                unfinished.stopped.push(name.clone());
+                unfinished.not_running.push(name.clone());
             }
         }
         for (name, thread) in threads {

@@ -147,13 +147,13 @@ impl Inputs {
         let feed = Feed::new(self.inlet.clone(), stream.ring_size(), Arc::clone(&progress));
         let context = Context { name, directory, stream, is_replicated: *is_replicated, sources };
         let run = kind(input).build(&context, feed);
-        let ended = Arc::clone(&progress);
+        let thread_progress = Arc::clone(&progress);
         let account = stream.memory().clone();
         let started = thread::Builder::new().name(name.to_owned()).spawn(move || {
-            // Make this thread's buffers count against the pipeline's memory account. `ended` is the input's
+            // Make this thread's buffers count against the pipeline's memory account. `enter` gets the
             // `Progress`, so that a wait for memory ends when the input is stopped.
-            memory::enter(account, Arc::clone(&ended));
-            run_to_end(run, &ended);
+            memory::enter(account, Arc::clone(&thread_progress));
+            run_to_end(run, &thread_progress);
         });
         if let Err(error) = started {
             progress.fail(format!("cannot start a thread: {error}"));
@@ -174,9 +174,10 @@ impl Inputs {
         for input in self.running() {
             input.progress.stop();
         }
+        // Give the inputs a limited time to store their positions, and then forbid further writes. `fence`
+        // waits without a timeout for a write in progress.
         self.wait_for_positions();
         for input in self.running() {
-            // This forbids further writes, and waits without a timeout for a write in progress.
             input.progress.fence();
         }
     }

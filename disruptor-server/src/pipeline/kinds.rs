@@ -40,7 +40,8 @@ impl StageKinds {
         let (permissions, mut problems) = Permissions::new(allowed);
         self.stages.permissions = Arc::new(permissions);
         match Sources::new(&allowed.read, &allowed.listen) {
-            // Keep the mode of `disruptor run`, if it is set. Inputs then ignore the permissions.
+            // Carry `is_local` over to the new sources. `disruptor run` sets it, so that inputs need no
+            // permissions.
             Ok(sources) => self.sources = if self.sources.is_local { sources.local() } else { sources },
             Err(wrong) => problems.extend(wrong),
         }

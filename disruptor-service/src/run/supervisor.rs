@@ -29,8 +29,8 @@ const SKIP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The supervisor's thread. It returns once the service is told to stop.
 pub(crate) fn supervise<D: Declaration>(shared: &Arc<Shared<D>>, streams: &Streams) {
-    // `live_from` says that no other replica has answered a call from that sequence on. A value from an
-    // earlier leadership may no longer be true.
+    // `live_from` is the sequence from which only this replica has answered calls. Forget it, because this
+    // thread starts with each `attach`, and another replica may have led while the service was detached.
     lock(&shared.current).live_from = None;
     run_until_stopped(shared, streams);
     // If stages run in other processes, the last run may have left their shared-memory ring behind.
@@ -59,6 +59,7 @@ fn run_until_stopped<D: Declaration>(shared: &Arc<Shared<D>>, streams: &Streams)
 }
 
 /// Starts a run with these decisions, and supervises it to its end. Returns `Ok` if it was told to stop.
+/// An error in `decisions` is passed on, so that the caller handles it like the failure of a run.
 fn recover_and_run<D: Declaration>(
     shared: &Arc<Shared<D>>,
     streams: &Streams,
@@ -89,6 +90,8 @@ fn after_run<D: Declaration>(
             shared.gate.interrupt(&"the service stopped", None);
             Next::Stop
         }
+        // `Replan` needs no `interrupt`. It ends a live run only in `end_for_ordinary_run`, which has failed
+        // the waiting calls already.
         Err(RunError::Replan) if shared.is_stopping() => Next::Stop,
         Err(RunError::Replan) => Next::Run,
         Err(RunError::Failed(failure)) if failure.kind == FailureKind::Process => {
@@ -107,9 +110,9 @@ fn begin_attempt<D: Declaration>(
 ) -> (Attempt, Result<Decisions, Failure>) {
     begin_recovery(shared);
     let settled = settle_skip(shared, &streams.log);
-    // The replica's role and the versions of the manifest and the snapshots. Whether this build may run on
-    // the stored data depends on them.
-    let judged = Judged::now(shared, streams);
+    // Whether this build may run on the stored data depends on the replica's role, the manifest and the
+    // snapshots. Record the role, and the versions of the other two.
+    let build_check_inputs = Judged::now(shared, streams);
     let stored = Decisions::load(&streams.log);
     let for_run = match (&stored, settled) {
         // Add the skips that the configuration forces.
@@ -117,10 +120,10 @@ fn begin_attempt<D: Declaration>(
         (Ok(_), Err(failure)) => Err(failure),
         (Err(failure), _) => Err(failure.clone()),
     };
-    // The attempt must hold what is stored, because `failed::wait` takes any difference for a new decision.
-    // If `force_skips` has succeeded, it has stored its result.
+    // `failed::wait` compares the attempt's decisions with the stored ones, and starts another run if they
+    // differ. So record what is stored now. If `force_skips` has succeeded, it has stored its result.
     let now_stored = if for_run.is_ok() { for_run.clone() } else { stored };
-    (Attempt { judged, decisions: now_stored }, for_run)
+    (Attempt { judged: build_check_inputs, decisions: now_stored }, for_run)
 }
 
 /// Returns once no skip is [tentative](Decisions::is_tentative), or the service is told to stop. A leader
@@ -169,8 +172,8 @@ fn replicate_decisions<D: Declaration>(shared: &Shared<D>, streams: &Streams) ->
     if !shared.signals.leads.get() {
         return true;
     }
-    // A leader must wait now, because its replay already runs effects and writes outputs. The flag is set if
-    // a skip was forced since the last wait, or if a stop has interrupted that wait.
+    // A leader can't put off the wait, because it runs effects and writes outputs even during its replay.
+    // The decisions may be unreplicated if a stop has cut the last wait short, or a skip was forced since.
     let has_unreplicated_notes = lock(&shared.current).has_unreplicated_notes;
     if has_unreplicated_notes { shared.wait_for_standbys(&streams.log) } else { true }
 }

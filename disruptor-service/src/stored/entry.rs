@@ -162,17 +162,17 @@ impl Origin {
     /// `client:CLIENT/NUMBER/ACKNOWLEDGED` or `effect:HASH/SEQUENCE/INDEX`. Returns `None` for any other
     /// text. That includes the text of a channel's message, which `Position::from_causation` parses.
     pub(crate) fn decode(causation: &str) -> Option<Self> {
-        let number = |digits| u64::from_str_radix(digits, 16).ok();
+        let parse_hex = |digits| u64::from_str_radix(digits, 16).ok();
         if let Some(timer) = causation.strip_prefix("timer:") {
             let is_tentative = timer.ends_with('?');
-            let timer = number(timer.strip_suffix('?').unwrap_or(timer))?;
+            let timer = parse_hex(timer.strip_suffix('?').unwrap_or(timer))?;
             return Some(Self::Timer { timer, is_tentative });
         }
         if let Some(call) = ClientCall::decode(causation) {
             return Some(Self::Connection(Some(call)));
         }
         let (effect, cause) = causation.strip_prefix("effect:")?.split_once('/')?;
-        Some(Self::Effect(number(effect)?, Cause::parse(cause)?))
+        Some(Self::Effect(parse_hex(effect)?, Cause::parse(cause)?))
     }
 
     /// Returns the text for the event's `causation`. It is empty for an origin that needs no such field.
@@ -231,19 +231,19 @@ impl<'a> Entry<'a> {
     #[inline(never)]
     fn decode_fields(event: &Event<'a>) -> Option<Self> {
         let payload = event.payload();
-        // The key names either the client that the entry is for, or the service that has sent a message. Only
-        // a message may have a service as its caller, so `caller` is only ever a client.
+        // The key names the caller. For a channel's message, that is the sending service. Any other entry
+        // may have only a client (a token or a user) as its caller.
         let key = event.key();
-        let caller = key.filter(|key| Caller::is_of_client(key));
+        let client = key.filter(|key| Caller::is_of_client(key));
         let Some(kind) = event.kind().filter(|kind| kind.starts_with(PREFIX)) else {
             // An event without one of the service's own kinds is a call.
-            return Some(Self::decode_call(event, caller));
+            return Some(Self::decode_call(event, client));
         };
         match kind {
             MESSAGE => Self::decode_message(payload, event.causation()?, key?),
             // This entry uses the event's `version` to store the hash of the scheduled calls.
             HASHES => Some(Self::Hashes(Record { bytes: payload, scheduled: event.version() })),
-            _ => Self::decode_internal(kind, payload, caller),
+            _ => Self::decode_internal(kind, payload, client),
         }
     }
 

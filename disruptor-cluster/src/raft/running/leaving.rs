@@ -47,7 +47,7 @@ impl OtherVoters<'_> {
         self.staying > self.absent.len() + self.leaving.len()
     }
 
-    /// Says what the operator can do if they have no majority.
+    /// Says what the operator can do if the staying voters are no majority.
     fn remedy(&self) -> String {
         if !self.leaving.is_empty() {
             format!("let one server leave at a time (also leaving: {})", self.leaving.join(", "))
@@ -112,8 +112,8 @@ impl Node {
     /// Marks this node as leaving, so that other nodes that want to leave no longer count on its vote, and
     /// then runs [`check_leave`](Self::check_leave). If the check fails, the mark is taken back.
     pub(crate) async fn begin_leave(&self) -> io::Result<()> {
-        // The mark is a count above 0. With a count, a refused attempt doesn't clear the mark of another
-        // attempt.
+        // This node answers `IsLeaving` with yes while `leaves` is above 0. It is a count and not a flag, so
+        // that a refused attempt doesn't clear the mark of another attempt.
         *lock(&self.leaves) += 1;
         let checked = self.check_leave().await;
         if checked.is_err() {
@@ -122,7 +122,8 @@ impl Node {
         checked
     }
 
-    /// Waits until this node's replica of the list of pipelines has joined its group, or has left already.
+    /// Waits until this node's replica of the list of pipelines has joined its group. The wait also ends if
+    /// this node has left, and so has no such replica.
     async fn wait_until_joined(&self) {
         // Only the list's group is checked. Once the list has removed this server's earlier replica from its
         // voters, the pipelines' groups remove theirs too.

@@ -101,12 +101,13 @@ impl<M: MessageType> Ring<M> {
 
     /// Whether an agent is paused or stopped, or has no message left to handle or to publish.
     fn is_done(&self, agent: &Shared) -> bool {
-        let stage = self.monitor.stage(&agent.name);
+        let stage_status = self.monitor.stage(&agent.name);
         if matches!(agent.progress.state(), AgentState::Paused | AgentState::Stopped) {
             return true;
         }
-        let has_backlog = stage.is_some_and(|stage| stage.backlog != 0);
-        // The outbox holds the messages that the agent couldn't publish yet because the ring was full.
+        let has_backlog = stage_status.is_some_and(|status| status.backlog != 0);
+        // The outbox has the messages that the agent couldn't publish yet because the ring was full. It is
+        // read after the backlog, because handling the last message can add to it.
         !has_backlog && agent.outbox() == 0
     }
 }
