@@ -90,6 +90,7 @@ impl NatsCheckpoint {
 
     /// Accepts a new leader and its term, and forgets a divergence that this term resolves.
     pub(super) fn accept(&mut self, leader: Option<Leader>, term: Option<Term>) {
+        // This computes the replica's rank from the old term, so it must come first.
         self.keep_results_of_term();
         self.leader = leader;
         self.term = term;
@@ -131,9 +132,10 @@ impl NatsCheckpoint {
                 self.set_state(&part.consumer, part.next, part.total);
             }
             Record::Extension(Extension::DeadLetter(part)) => {
-                // `part.next` is the letter's number on the leader. A standby may number its letters
-                // differently, so it counts them in `add_dead_letter` instead. A letter may take several
-                // records, and counts only with its last one.
+                // `dead_letters` counts this replica's letters that are known to be in the log. Only the
+                // leader advances it here, because `part.next` is the letter's number on the leader. A
+                // standby may number its letters differently, and counts them in `add_dead_letter` instead. A
+                // letter may take several records, and counts only with its last one.
                 if self.is_leader() && part.is_last() {
                     self.dead_letters = self.dead_letters.max(part.next + 1);
                 }

@@ -73,8 +73,9 @@ struct Donors {
 }
 
 impl Node {
-    /// Repairs the closed stream, if it is damaged. Returns true if the whole replica was given up and is to
-    /// be fetched again, so that a pending truncation or reset is obsolete.
+    /// Tries to repair the closed stream, if it is damaged. Returns true only if the whole replica was moved
+    /// aside, to be fetched again. The caller's pending truncation or reset is then obsolete. Returns false
+    /// after a milder cure, and also if nothing is damaged or no cure is possible yet.
     pub(super) async fn heal(&mut self) -> Result<bool, Error> {
         let Some(file) = self.find_damaged_file() else { return Ok(false) };
         // The delay before the next attempt counts from this time.
@@ -86,8 +87,8 @@ impl Node {
                 return Ok(false);
             }
         };
-        // If this fails, the cure is dropped. The next attempt finds one anew, and so checks again that a
-        // leader can send the files.
+        // A cure that fails here isn't kept for a retry. The next attempt calls `find_cure` again, and so
+        // checks again that a leader can send the files.
         self.apply_cure(&cure, &file)?;
         self.report_cure(&cure, file.path());
         Ok(matches!(cure, Cure::Refetch))
@@ -137,7 +138,7 @@ impl Node {
             DamagedFile::Checkpoint(_) => {
                 let leader = self.listen_for_serving_leader().await.ok_or_else(no_leader)?;
                 // Give up this replica only if the leader has proved that it can send all events.
-                self.read_all(leader).await?;
+                self.check_leader_can_send_all(leader).await?;
                 Ok(Cure::Refetch)
             }
         }
@@ -160,7 +161,7 @@ impl Node {
             return Ok(Cure::Replace(directory));
         }
         // Give up this replica only if the leader has proved that it can send all events.
-        self.read_all(leader).await?;
+        self.check_leader_can_send_all(leader).await?;
         Ok(Cure::Refetch)
     }
 
@@ -185,7 +186,7 @@ impl Node {
     /// Checks that the leader can send all of its committed events, by fetching and discarding them. This
     /// comes before giving up this replica: the leader may have damage that it hasn't found yet, and this
     /// replica may have the only other copy of those events.
-    async fn read_all(&self, leader: TermBeat) -> io::Result<()> {
+    async fn check_leader_can_send_all(&self, leader: TermBeat) -> io::Result<()> {
         let mut next = 0;
         while next < leader.committed {
             // Reading everything can take long, so give way to a waiting command, such as `Stop`.
@@ -202,19 +203,20 @@ impl Node {
     }
 
     /// Moves a damaged directory of the stream aside. The next catch-up from the leader fetches it again.
+    /// Does nothing if the replica has no checkpoint.
     fn give_up_part(&mut self, part: &Path) -> Result<(), Error> {
-        // Update the checkpoint first, because after a crash nothing else would show that the directory is
-        // missing. Without a rank, the replica has no say in elections until it has caught up from a
-        // snapshot.
         let Some(mut checkpoint) = NatsCheckpoint::stored(self.directory())? else { return Ok(()) };
+        // The replica has no say in elections until it has caught up from a snapshot.
         checkpoint.forget_rank();
         checkpoint.needs_snapshot = true;
-        // This counts the replica's dead letters that are known to be in the NATS log. They may be what is
-        // moved aside.
+        // Reset the count of this replica's dead letters that are known to be in the NATS log, because `part`
+        // may be the directory of the dead letters.
         checkpoint.dead_letters = 0;
+        // Store the checkpoint before the move. After a crash, nothing else would show that `part` is
+        // missing.
         checkpoint.write(self.directory())?;
-        // The witness is a file that shows that the directory was written. If it stayed, the moved directory
-        // would count as lost.
+        // Remove the witness, a file beside `part` that shows that `part` once existed. If the witness
+        // stayed, the moved directory would count as lost.
         files::remove_witness(part).map_err(|error| self.failed(&error))?;
         if part.exists() {
             move_aside(part).map_err(|error| self.failed(&error))?;
@@ -237,8 +239,8 @@ impl Node {
         let journal = self.directory().join("journal");
         let gap = match repair::find_gap(&journal, damage) {
             Ok(Some(gap)) => gap,
-            // There is no gap, so the disk's failure was temporary. The journal counts as whole if the last
-            // attempt to open the stream has succeeded.
+            // The journal has no gap now, so the disk's failure was temporary. Report success only if the
+            // stream opened at the last attempt. Otherwise the caller goes on to fetch the whole replica.
             Ok(None) => return Ok(self.healing.opens),
             // Too little of the journal is left to tell where its gap is.
             Err(error) if error.kind() == io::ErrorKind::InvalidData => return Ok(false),
@@ -289,8 +291,8 @@ impl Node {
                 replicas.push(other);
             }
         }
-        // The loop above misses a leader that runs an earlier release. So also ask through
-        // `self.rpc`, which addresses whichever node leads.
+        // `find_others` misses a leader that runs an earlier release. So also ask through `self.rpc`, which
+        // addresses whichever node leads. `is_lost_for_good` needs the leader's result too.
         let leader_history = match leader {
             Some(_) => compare_history(&self.rpc, term, sequence, own_event).await,
             None => History::Unknown,

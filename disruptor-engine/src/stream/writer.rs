@@ -190,8 +190,9 @@ impl Writer {
             // After a failed write, close the queue at once, so that it accepts no further events.
             let taken = self.write_next(&core, deadline).inspect_err(|_| self.queue.close())?;
             if matches!(taken, Taken::End) {
-                // The queue is closed and empty. Save the message ids that must outlive their events
-                // (`Options::keep_ids`), because the journal may still remove events until it has closed.
+                // The queue is closed and empty. Some message ids must outlive their events
+                // (`Options::keep_ids`). Save those ids for all events now, and not only for the removed
+                // ones, because the journal's own thread can remove more events until the journal has closed.
                 core.close_kept_ids();
                 return Ok(Stopped::Closed);
             }
@@ -213,8 +214,8 @@ impl Writer {
 
     /// Applies retention once, and schedules the next time.
     fn apply_retention(&mut self, schedule: &mut RetentionSchedule) {
-        // This counter rises when the replica's role changes, or a pause of retention ends. If it has risen
-        // by the time of `propose_retention`, the proposal is outdated, and is dropped.
+        // The round is a counter that rises when the replica's role changes, or a pause of retention ends.
+        // `propose_retention` drops the proposal below as outdated if the round has risen since this point.
         let round_at_start = self.core.retention_round();
         // Tell the journal which events it must keep.
         self.core.update_retention();
@@ -274,8 +275,9 @@ impl Writer {
         self.waiting.reservations.clear();
         let Leftovers { bytes: last_bytes, events: last_events, reusable } = self.hand_to_readers();
         self.announce_sync(first..end);
-        // Unless the last batch was full, prepare an empty one of its size. The next events then needn't
-        // grow a buffer under the queue's lock.
+        // Prepare an empty batch as large as the last one, unless that one was full. The next `Queue::take`
+        // swaps `waiting` into the queue, where publishers fill this batch. They then needn't grow a buffer
+        // under the queue's lock.
         if last_bytes < FULL_BATCH_BYTES {
             self.waiting.batches.push(Batch::recycle(reusable, last_bytes, last_events));
         }

@@ -180,7 +180,7 @@ fn admit(
     let input = input.clone();
     let feed = feed.clone();
     let connection = Arc::clone(connections);
-    let served =
+    let spawned =
         thread::Builder::new().name("tcp-input".to_owned()).stack_size(STACK_BYTES).spawn(move || {
             let progress = feed.progress.clone();
             if let Err(reason) = serve(stream, &input, feed, &account) {
@@ -191,7 +191,7 @@ fn admit(
             drop(connection);
             drop(reservation);
         });
-    if let Err(error) = served {
+    if let Err(error) = spawned {
         progress.warn(format!("cannot start a thread for a connection: {error}"));
     }
 }
@@ -227,9 +227,9 @@ impl LongLine {
             && self.reservation.account().is_contended(Use::Inputs)
     }
 
-    /// Reserves the memory if the incomplete line is longer than a chunk, and otherwise releases it. Waits
-    /// until the memory is available, or the input is told to stop. The client's time for the line begins
-    /// after that.
+    /// Reserves `LONG_LINE_BYTES` if the incomplete line is longer than a chunk, and otherwise releases them.
+    /// Waits until the memory is available, or the input is told to stop. This wait doesn't count towards the
+    /// client's `LONG_LINE_TIMEOUT`.
     fn adjust_memory(&mut self, buffered_bytes: usize, progress: &Progress) {
         if buffered_bytes <= CHUNK_BYTES {
             self.reservation.resize(0);

@@ -188,8 +188,8 @@ impl Timers {
             return None;
         }
         self.cancel(id);
-        // `Context::schedule` reads this. If a scheduled call's handler schedules another call that is due no
-        // later than `arrived`, the new call is postponed. Otherwise a chain of overdue calls could keep the
+        // `Context::due_of_scheduled` reads `arrived`. It postpones a call that another scheduled call's
+        // handler schedules for `arrived` or earlier. Otherwise a chain of overdue calls could keep the
         // clients waiting forever.
         self.arrived = self.arrived.max(due);
         Some(due)
@@ -291,8 +291,9 @@ pub(crate) fn entries(mut calls: Vec<DueCall>, other_due: u64, now: u64, max_cal
     {
         let next_timer_due = calls.peek().map_or(other_due, |next| next.due);
         let time = entry_time(call.due, next_timer_due, now);
-        // An earlier call of this list may still cancel this one, or set an earlier timer. So every call but
-        // the first is tentative: it runs only if its timer is still the first when its entry is reached.
+        // The handler of an earlier call in `entries` might cancel this call, or set a timer that is due
+        // before it. So every call but the first is tentative: it runs only if its timer is still the first
+        // when its entry is reached.
         let origin = Origin::Timer { timer: call.timer, is_tentative: !entries.is_empty() };
         entries.push(OwnCall { origin, time, input: call.input });
     }

@@ -173,7 +173,7 @@ impl Node {
 
     /// Returns the standings of a group's open replicas, on the survivors and on this node. Replicas of
     /// another cluster are left out.
-    async fn open_replicas(&self, key: &Key, survivors: &Survivors) -> io::Result<Vec<Standing>> {
+    async fn survey_group(&self, key: &Key, survivors: &Survivors) -> io::Result<Vec<Standing>> {
         // Replicas of any history answer a survey, so the request names none.
         let history = None;
         let request = Request::Group(key.clone(), history, Call::Survey { is_first: false });
@@ -200,7 +200,7 @@ impl Node {
     async fn check_lost(&self, key: &Key, lost: &[String]) -> io::Result<()> {
         for name in lost {
             // An error only means that the node doesn't respond.
-            let found = self.open_replicas(key, &Survivors::from([name.clone()])).await.unwrap_or_default();
+            let found = self.survey_group(key, &Survivors::from([name.clone()])).await.unwrap_or_default();
             // `found` may include this node's replica. A replica without a history hasn't joined the group.
             if found.iter().any(|it| it.member.name == *name && it.history.is_some()) {
                 return Err(io::Error::other(format!(
@@ -214,7 +214,7 @@ impl Node {
     /// Returns the names of the other nodes that may have data.
     fn other_servers(&self) -> BTreeSet<String> {
         let mut names = BTreeSet::new();
-        // The absent voters of any open replica.
+        // Add the voters of this node's open replicas, if they aren't connected. `peers.get` fails for those.
         let replicas = self.replicas.all();
         for members in replicas.iter().map(|replica| replica.members()) {
             for (_, voter) in members.voting() {
@@ -224,11 +224,12 @@ impl Node {
                 }
             }
         }
-        // All peers in the settings, until this node has joined a cluster.
+        // Until this node has joined a cluster, also add all peers in the settings.
         if self.cluster_id().is_none() {
             names.extend(self.endpoint.settings.peers.keys().cloned());
         }
-        // The connected peers. This adds the other voters under their current names, which may be new.
+        // Add the connected peers, which include the remaining voters. A connected peer has its current name
+        // here, whereas a replica may still know that voter by a former name.
         names.extend(self.endpoint.peers.all().iter().map(|peer| peer.member.name.clone()));
         names.remove(&self.endpoint.settings.node);
         names
@@ -264,19 +265,20 @@ impl Node {
 
     /// Returns the groups that will exist once the list of pipelines is recovered.
     async fn surviving_groups(&self, survivors: &Survivors) -> io::Result<BTreeSet<Key>> {
-        let lists = self.open_replicas(&Key::REGISTRY, survivors).await?;
+        let list_copies = self.survey_group(&Key::REGISTRY, survivors).await?;
         let own_groups = BTreeSet::from_iter(self.undeleted_groups().await);
-        // If the list has a leader, or nobody has it open, this node's groups count.
-        if lists.is_empty() || is_led(&lists) {
+        // If the list has a leader, or nobody has it open, return only this node's groups.
+        if list_copies.is_empty() || is_led(&list_copies) {
             return Ok(own_groups);
         }
-        // Otherwise each node adds its groups, unless its copy of the list is behind. Even then, the group
-        // that holds the list, `Key::REGISTRY`, survives.
-        let is_own_list_behind = is_list_behind(&lists, &self.endpoint.settings.node);
+        // Otherwise combine the groups of this node and the survivors. Leave out each node whose copy of the
+        // list is behind, because it may still have deleted pipelines. The list's own group, `Key::REGISTRY`,
+        // survives even if this node is left out.
+        let is_own_list_behind = is_list_behind(&list_copies, &self.endpoint.settings.node);
         let mut groups = if is_own_list_behind { BTreeSet::from([Key::REGISTRY]) } else { own_groups };
         for (name, reply) in self.ask_all(survivors, &Request::Groups).await? {
             if let Reply::Groups(theirs) = reply
-                && !is_list_behind(&lists, &name)
+                && !is_list_behind(&list_copies, &name)
             {
                 groups.extend(theirs);
             }
@@ -301,7 +303,7 @@ impl Node {
         let deadline = Instant::now() + HEALING_TIME;
         sleep(ELECTION_TIME).await;
         loop {
-            let all = self.open_replicas(&site.key, survivors).await?;
+            let all = self.survey_group(&site.key, survivors).await?;
             let Some(obstacle) = self.describe_obstacle(&site.key, &all, &holders) else { return Ok(all) };
             if Instant::now() >= deadline {
                 return Err(io::Error::other(format!("{obstacle}; follow its alerts, or count it as lost")));
@@ -319,15 +321,17 @@ impl Node {
         let accepted = self.ask_all(survivors, &Request::GiveUp(site.key.clone())).await?;
         let mut holders: Vec<_> = accepted.into_iter().map(|(name, _)| name).collect();
         holders.push(self.endpoint.settings.node.clone());
-        // A survivor refuses if it has no `Site` for the group. If it is a member, wait for it anyway: its
-        // replica may not have started yet, as after a disk error. Even a member that has lost its replica
-        // opens an empty one, once the list of pipelines has a leader.
+        // Also wait for each survivor that may be a member of the group, even if it has refused the request.
+        // A survivor refuses while it has no `Site` for the group, but its replica can still open later. The
+        // replica may not have started yet, as after a disk error. If it is lost, the member opens an empty
+        // one once the list of pipelines has a leader.
         holders.extend(survivors.iter().filter(|name| self.may_have_replica(&site.key, name)).cloned());
         Ok(holders)
     }
 
-    /// Says what a group's recovery must still wait for: an elected replica that can't serve, or one of the
-    /// `holders` whose replica isn't open. A group whose leader serves waits for nothing.
+    /// Describes what keeps a group's recovery from going on: its elected leader can't serve, or one of the
+    /// `holders` hasn't opened its replica. `holders` are the nodes that should have a replica. Returns
+    /// `None` if neither is so, or if the group has a leader that serves.
     fn describe_obstacle(&self, key: &Key, all: &[Standing], holders: &[String]) -> Option<String> {
         if self.is_served(key, all) {
             return None;
@@ -351,11 +355,12 @@ impl Node {
         survivors: &Survivors,
     ) -> io::Result<Option<Recovered>> {
         let key = &site.key;
-        if self.is_served(key, &self.open_replicas(key, survivors).await?) {
+        if self.is_served(key, &self.survey_group(key, survivors).await?) {
             return Ok(None);
         }
         let all = self.open_all_replicas(site, survivors).await?;
-        // Once their damaged replicas are open too, the survivors may have elected a leader.
+        // Once their damaged replicas are open too, the survivors may have elected a leader. That leader
+        // serves, or `open_all_replicas` would have failed.
         if is_led(&all) {
             return Ok(None);
         }
@@ -373,6 +378,7 @@ impl Node {
 
     /// Tells the best of `all` survivors to begin a new history, and returns its standing.
     async fn continue_from_best<'a>(&self, key: &Key, all: &'a [Standing]) -> io::Result<&'a Standing> {
+        // This node's replica must be open. If another replica is the best, this one sends it the order.
         let this = self.replica(key)?;
         let best = best_survivor(all).expect("this replica is one");
         check_choice(key, all, best)?;
@@ -397,7 +403,7 @@ impl Node {
         let replaced_generation = before.iter().filter_map(Standing::generation).max();
         let deadline = Instant::now() + LEADING_TIMEOUT;
         loop {
-            let open = self.open_replicas(key, survivors).await?;
+            let open = self.survey_group(key, survivors).await?;
             if open.iter().any(|it| it.is_leader && it.generation() > replaced_generation) {
                 return Ok(true);
             }
@@ -409,12 +415,12 @@ impl Node {
     }
 
     /// Returns which replica `recover` would choose for each group that has no serving leader. Changes
-    /// nothing.
+    /// nothing. `lost` has the same meaning as in `recover`.
     pub(crate) async fn plan_recovery(&self, lost: Option<&[String]>) -> io::Result<RecoveryPlan> {
         let (lost, survivors) = self.divide(lost).await;
         let mut plan = RecoveryPlan { lost, ..RecoveryPlan::default() };
         for key in self.surviving_groups(&survivors).await? {
-            let all = self.open_replicas(&key, &survivors).await?;
+            let all = self.survey_group(&key, &survivors).await?;
             if !self.is_served(&key, &all) {
                 self.plan_group(&key, all, &mut plan).await?;
             }
@@ -424,8 +430,8 @@ impl Node {
 
     /// Adds to the plan `all` open replicas of a group that has no serving leader, and marks the best one.
     async fn plan_group(&self, key: &Key, mut all: Vec<Standing>, plan: &mut RecoveryPlan) -> io::Result<()> {
-        // If the group has a leader here, that leader can't serve. It would have to give up its log before it
-        // is replaced, so its log must not count in the choice.
+        // If `all` has a leader, it is one that can't serve. Such a leader would have to give up its log
+        // before it is replaced, so choose the best replica as if that log were gone already.
         disregard_leaders_log(&mut all);
         self.check_lost(key, &plan.lost).await?;
         let Some(best) = best_survivor(&all) else {
@@ -433,10 +439,9 @@ impl Node {
             plan.has_closed = true;
             return Ok(());
         };
-        // The errors of `check_choice` tell the operator to run `cluster resolve` for the pipeline, which
-        // needs the cluster's id. In a migration from NATS, the cluster gets its id only when the list of
-        // pipelines is recovered. So skip the check until then: a failed plan would keep that recovery from
-        // running.
+        // Skip `check_choice` in a migration from NATS, while the cluster has no id. Its errors tell the
+        // operator to run `cluster resolve`, which needs that id. The cluster gets its id only when the list
+        // of pipelines is recovered, and a failed plan would keep that recovery from running.
         let must_recover_list_first = self.cluster_id().is_none() && is_migrating(&all);
         if !must_recover_list_first {
             check_choice(key, &all, best)?;
@@ -451,7 +456,8 @@ impl Node {
     }
 
     /// Recovers each of this node's groups that survives, and returns those that needed a new history. If a
-    /// group fails, the others still finish, and the first error is returned.
+    /// group fails, the others still finish, and the first error is returned. `lost` has the nodes that the
+    /// operator has named as lost. With `None`, the nodes that stay silent count as lost.
     pub(crate) async fn recover(&self, lost: Option<&[String]>) -> io::Result<Vec<Recovered>> {
         let (lost, survivors) = self.divide(lost).await;
         let groups = self.surviving_groups(&survivors).await?;

@@ -70,8 +70,8 @@ impl Roster {
         if votes_under_current_name { None } else { Some(recorded_name.as_str()) }
     }
 
-    /// Returns the roster with the voters renamed. Every vote stays with its replica. `current` maps a name
-    /// in the roster to the name that this voter's node has now, or to `None` if it knows none.
+    /// Returns the roster with the voters renamed. Every vote stays with its replica. `current` maps a
+    /// voter's name in the roster to the name that its node has now, or to `None` if that name is unknown.
     pub(crate) fn renamed<'a>(&self, current: impl Fn(&str) -> Option<&'a str>) -> Self {
         let names = self.new_names(current);
         let mut instances = BTreeMap::new();
@@ -83,16 +83,15 @@ impl Roster {
         Self { names, instances }
     }
 
-    /// Returns each voter's new name, in the order of `self.names`. `current` maps a voter's name in the
-    /// roster to the name that its node has now. With `None`, the voter keeps its name, unless another takes
-    /// it.
+    /// Returns each voter's new name, in the order of `self.names`. `current` is as in `renamed`. A voter for
+    /// which it returns `None` keeps its name, unless another voter takes that name.
     fn new_names<'a>(&self, current: impl Fn(&str) -> Option<&'a str>) -> Vec<String> {
         let mut names = self.names.clone();
         for (voter, old_name) in self.names.iter().enumerate() {
             let Some(new_name) = current(old_name) else { continue };
             match names.iter().position(|name| name == new_name) {
-                // No two voters may share a name, so the voter that has this name gets the other's in
-                // exchange.
+                // `owner` has the wanted name so far. No two voters may share a name, so `owner` gets the
+                // name that `voter` gives up. If `voter` already has the wanted name, this changes nothing.
                 Some(owner) => names.swap(voter, owner),
                 None => new_name.clone_into(&mut names[voter]),
             }

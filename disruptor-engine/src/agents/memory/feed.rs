@@ -155,7 +155,8 @@ impl<'a, M: MessageType, A: Agent<M>> Feed<'a, M, A> {
             Err(PollError::Failed { error, .. }) => return Err(error),
             Err(_) => return Ok(Found::Closed),
         };
-        self.save_first_state();
+        // An agent that has had no state so far may have gained one in this batch.
+        self.save_state_if_first();
         Ok(found)
     }
 
@@ -167,7 +168,7 @@ impl<'a, M: MessageType, A: Agent<M>> Feed<'a, M, A> {
             has_state: self.has_state,
             since_saved: &mut self.since_saved,
             control: None,
-            begun: 0,
+            began_at: 0,
             next_note: 0,
             handled: Handled { name: &shared.name, progress: &shared.progress, count: 0 },
         }
@@ -176,7 +177,7 @@ impl<'a, M: MessageType, A: Agent<M>> Feed<'a, M, A> {
     /// Saves the state of an agent that has had none so far. An agent may return no snapshot while its state
     /// is empty, so it must be asked again.
     #[inline]
-    fn save_first_state(&mut self) {
+    fn save_state_if_first(&mut self) {
         if !self.has_state {
             self.place.state = self.agent.save();
             self.has_state = self.place.state.is_some();
@@ -188,9 +189,11 @@ impl<'a, M: MessageType, A: Agent<M>> Feed<'a, M, A> {
     #[inline]
     fn end_batch(&mut self, control: Option<(Sequence, Control)>) -> Option<End> {
         self.place.shared.progress.end_batch();
-        // Forget which messages this worker has claimed from the other workers. None of them comes again.
+        // Forget which messages this worker has claimed from the other workers. The claims matter only when a
+        // message is delivered again, and those of a finished batch never are.
         self.place.route.settle();
-        // `Resume` needs no action here, because a paused agent blocks below, and is woken directly.
+        // The `Resume` message needs no action. A paused agent is blocked in `wait_for_resume`, and reads no
+        // messages, so `Shared::resume` wakes it instead.
         match control {
             None | Some((_, Control::Resume)) => None,
             Some((sequence, Control::Pause)) => {
@@ -217,7 +220,7 @@ struct Batch<'a, M: MessageType, A> {
     /// The control message that ends the batch.
     control: Option<(Sequence, Control)>,
     /// When the batch began, in nanoseconds after the start of the engine. It is 0 until the batch begins.
-    begun: u64,
+    began_at: u64,
     /// No message before this sequence has a note. The value is 0 until the batch begins.
     next_note: Sequence,
     handled: Handled<'a>,
@@ -269,21 +272,23 @@ impl<M: MessageType, A: Agent<M>> Batch<'_, M, A> {
         if !is_still_next {
             return Ok(());
         }
-        let flow = self.handle_unusual(message, sequence)?;
+        let flow = self.handle_with_checks(message, sequence)?;
         assert!(flow.is_continue(), "a control message isn't urgent");
         self.place.overtaking.as_mut().expect("it has chosen the message").finish_urgent(sequence);
         Ok(())
     }
 
     /// Handles the message at the poller's position, unless the agent has already handled it as an urgent
-    /// one. Returns `Break` to end the batch, if an urgent message waits or this one controls the agent.
+    /// one. Returns `Break` to end the batch if this is a control message for the agent, or if an urgent
+    /// message waits. The next batch then begins with the urgent message.
     #[inline(never)]
     fn handle_in_order(&mut self, message: &M, sequence: Sequence) -> Result<ControlFlow<()>, BoxError> {
-        let is_done = self.place.overtaking.as_mut().is_some_and(|overtaking| overtaking.arrive(sequence));
-        if is_done {
+        let was_handled_as_urgent =
+            self.place.overtaking.as_mut().is_some_and(|overtaking| overtaking.arrive(sequence));
+        if was_handled_as_urgent {
             return Ok(ControlFlow::Continue(()));
         }
-        let flow = self.handle_unusual(message, sequence)?;
+        let flow = self.handle_with_checks(message, sequence)?;
         let is_urgent_waiting = self.place.next_urgent(sequence + 1).is_some();
         Ok(if is_urgent_waiting { ControlFlow::Break(()) } else { flow })
     }
@@ -300,10 +305,10 @@ impl<M: MessageType, A: Agent<M>> Batch<'_, M, A> {
 
     /// Handles any message, with all the checks that the fast path omits. Returns `Break` if it is a control
     /// message for this agent, which is left in `self.control`.
-    fn handle_unusual(&mut self, message: &M, sequence: Sequence) -> Result<ControlFlow<()>, BoxError> {
-        let is_first_of_batch = self.begun == 0;
+    fn handle_with_checks(&mut self, message: &M, sequence: Sequence) -> Result<ControlFlow<()>, BoxError> {
+        let is_first_of_batch = self.began_at == 0;
         if is_first_of_batch {
-            self.begun = self.handled.progress.begin_batch(Instant::now());
+            self.began_at = self.handled.progress.begin_batch(Instant::now());
         }
         // Find the next latency sample or control message. A publisher records such a message in `notes`
         // before publishing it, so this lookup covers the whole batch.
@@ -323,7 +328,7 @@ impl<M: MessageType, A: Agent<M>> Batch<'_, M, A> {
     /// Passes a message to the agent, unless it is a dead letter, is filtered out, or is for another worker.
     #[inline]
     fn handle_if_wanted(&mut self, message: &M, sequence: Sequence) -> Result<(), BoxError> {
-        if let Some(latency_sample) = self.place.notes.age(sequence, self.begun) {
+        if let Some(latency_sample) = self.place.notes.age(sequence, self.began_at) {
             self.handled.progress.measure(latency_sample, 1);
         }
         // Mark the message as in progress before routing it, because the filter and the key function are user

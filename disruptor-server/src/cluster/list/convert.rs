@@ -52,11 +52,11 @@ impl Cluster {
         if let Err(refusal) = prepared.and_then(|()| self.lead_alone(name, &listing)) {
             return undo_and_refuse(refusal);
         }
-        // Add the pipeline to the list. This returns false if the name's entry has changed since `slot` was
-        // read. An error here isn't undone. If the list doesn't respond, the pipeline may have been added
-        // anyway, and the next round completes the conversion.
-        let is_declared = self.backend().put_listing(name, &listing, &slot)?;
-        if is_declared { Ok(()) } else { undo_and_refuse(self.name_taken(name)) }
+        // Add the pipeline to the list. `put_listing` returns false if the name's entry has changed since
+        // `slot` was read. If it fails instead, don't undo the conversion: a list that doesn't respond may
+        // have added the pipeline anyway. The next round then completes the conversion.
+        let is_listed = self.backend().put_listing(name, &listing, &slot)?;
+        if is_listed { Ok(()) } else { undo_and_refuse(self.name_taken(name)) }
     }
 
     /// Returns the list's slot for this name. Fails if a replicated pipeline has the name.
@@ -121,8 +121,9 @@ impl Cluster {
         if replica_end > local_end {
             self.ensure_journal_reaches(name, replica_end)?;
         }
-        // Ignore an error if no replica is registered. The conversion then failed before it wrote the
-        // replica's record, so the files are still those of a local pipeline.
+        // A failure of `store_as_local` matters only if `lead_alone` has registered a replica. It does that
+        // before it writes the replica's record, so without a replica the files are still those of a local
+        // pipeline.
         if let Err(error) = self.store_as_local(name, id, old)
             && self.has(name)
         {
@@ -161,11 +162,11 @@ impl Cluster {
     /// `old`.
     fn store_as_local(&self, name: &str, id: u64, old: &Definition) -> io::Result<()> {
         let directory = self.pipelines.directory().join(name);
-        // If this pipeline is a service's log, its outputs have a file with the log's id, their origin.
-        // Remove that file, because a later conversion chooses a new id, and the outputs would then seem to
-        // come from another log. The lock keeps the thread that checks the outputs from writing the file
-        // again.
+        // This lock keeps the thread that checks a service's outputs from writing their origin again.
         let _origins = lock(&self.origins);
+        // A service's outputs have a file with their *origin*, the id of the service's log. If this pipeline
+        // is such a log, remove that file: a later conversion chooses a new id, and the outputs would then
+        // seem to come from another log.
         if is_log(old) {
             forget_origin(&self.pipelines.stream_directory(&outputs_name(name)), id)?;
         }
@@ -206,8 +207,9 @@ impl Cluster {
         // An earlier release may have left a replica's files in this directory, with another pipeline's id.
         // `unmark` removes them, and keeps the events.
         unmark(&directory).map_err(|error| Refusal::cannot_write_to(&directory, &error))?;
-        // Register the replica before its record is written. Even a failed write may leave the record on
-        // disk, and `undo_conversion` insists on removing the record only if a replica is registered.
+        // Register the replica before its record is written, because even a failed write may leave the record
+        // on disk. Without a registered replica, `undo_conversion` would ignore a failure to remove that
+        // record.
         lock(&self.replicas).insert(name.to_owned(), Replica::new(record.clone()));
         // With the record on disk, the conversion resumes if the server crashes.
         record.write(&directory).map_err(|error| Refusal::cannot_write_to(&directory, &error))?;

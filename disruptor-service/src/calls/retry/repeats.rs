@@ -120,14 +120,15 @@ fn compare<D: Declaration>(log: &Stream, repeats: &[Repeat]) -> Result<Vec<Misma
     let mut mismatches = Vec::new();
     let Some(first) = repeats.first() else { return Ok(mismatches) };
     let mut consumer = log.consumer(Start::At(first.sequence));
-    let mut was_last_removed = false;
+    let mut was_previous_entry_removed = false;
     for repeat in repeats {
-        // Reuse the consumer, unless retention has removed its place, or this entry is too far ahead of it.
-        if was_last_removed || repeat.sequence - consumer.next_sequence() > MAX_SKIPPED_ENTRIES {
+        // Usually the consumer reads on to this entry. Open a new consumer at the entry if retention has
+        // removed the previous repeat's entry, or if too many entries lie in between.
+        if was_previous_entry_removed || repeat.sequence - consumer.next_sequence() > MAX_SKIPPED_ENTRIES {
             consumer = log.consumer(Start::At(repeat.sequence));
         }
         let logged = compare_with_entry::<D>(&mut consumer, repeat.sequence, &repeat.input)?;
-        was_last_removed = matches!(logged, Logged::Removed);
+        was_previous_entry_removed = matches!(logged, Logged::Removed);
         if let Some(error) = logged.error(repeat.sequence) {
             mismatches.push(Mismatch { number: repeat.number, error });
         }
@@ -164,8 +165,8 @@ fn compare_with_entry<D: Declaration>(
             Ok(Some(entry)) if entry.sequence <= sequence => entry,
             // Retention has removed the entry: `first` is the oldest that is left.
             Err(ConsumeError::Gone { first, .. }) if first > sequence => return Ok(Logged::Removed),
-            // The log has ended, has skipped the entry, or can't be read. The service may not be recovering,
-            // but this error makes the client retry.
+            // The log has ended, has skipped the entry, or can't be read. Return `Recovering` even if the
+            // service isn't recovering, because that error makes the client retry.
             Ok(_) | Err(_) => return Err(CallError::Recovering),
         };
         if entry.sequence == sequence {
