@@ -264,8 +264,7 @@ impl Decoder<'_> {
     /// Reads the next range of events, or the next extension.
     fn take_part(&mut self) -> Option<Part> {
         let [gap, length, index] = take(&mut self.rest)?;
-        // The first index that isn't in use yet means that a new state follows. A lower one names an earlier
-        // state.
+        // `index` points into `self.states`. If it points just past the end, a new state follows.
         let has_new_state = index == self.states.len() as u64;
         if has_new_state {
             // An empty range with a new state stands for an extension.
@@ -290,7 +289,8 @@ impl Decoder<'_> {
         match kind {
             SEALED_RUN => Some(Part::SealedRun(SealedRun { id: value, end: second_value.try_into().ok()? })),
             RETRY => {
-                // The value is the number of a dead letter. The events of the next new state are its retry.
+                // The events with the next new state are retries of the dead letter with the number `value`.
+                // `take_part` stores that number in the state, so the caller needn't see this extension.
                 self.next_retry_of = Some(value.try_into().ok()?);
                 Some(Part::OtherExtension)
             }
@@ -410,8 +410,9 @@ fn time_of_save(mut state: &[u8]) -> Option<SystemTime> {
     UNIX_EPOCH.checked_add(Duration::from_millis(saved_at))
 }
 
-/// Returns the encoded state for a stream whose events end at `end`. The state's run is sealed, so that its
-/// leases count only for events below `end`, and the open events from `end` on are dropped.
+/// Rolls an encoded state back to `end`, where the stream's events end, and returns the new bytes. This seals
+/// the state's run, so that its leases count only for events below `end`. It also drops the open events from
+/// `end` on.
 ///
 /// `next` is the sequence with which the state was saved. If it is above `end`, the stream has lost events.
 /// Returns `None` if the state needs no change, or can't be decoded.
@@ -436,8 +437,9 @@ pub(crate) fn restored(bytes: &[u8], end: Sequence) -> Option<Vec<u8>> {
     // The decoded deadlines are relative to `time`, so the dispatcher's clock shows 0 at that time.
     let now = 0;
     let end_lease = |(sequence, state): (Sequence, State)| match state.phase {
-        // An earlier worker has acknowledged this event, so it must not be delivered again. Let its lease
-        // expire now: the dispatcher finishes an acknowledged event when its lease expires.
+        // An earlier worker acknowledged this event late, when another worker already had the lease. The
+        // event must not be delivered again. So let the lease expire now, which makes the dispatcher finish
+        // the event.
         Phase::Leased { lease, is_acked: true, .. } => {
             (sequence, State { phase: Phase::Leased { lease, until: now, is_acked: true }, ..state })
         }

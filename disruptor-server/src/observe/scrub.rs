@@ -26,6 +26,9 @@ const START_DELAY: Duration = Duration::from_secs(2);
 /// How soon a new pipeline gets its first pass, and one with damage its next.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
+/// The shortest pause between two searches for due pipelines, so that a tiny interval doesn't cause spinning.
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
 /// A step counts as at least this much, because opening files takes time, too.
 const MIN_STEP_BYTES: u64 = 16 << 10;
 
@@ -43,7 +46,7 @@ pub(super) struct Record {
     /// When the last pass began that found nothing.
     pub(super) checked_at: Option<SystemTime>,
     /// When the last pass began. The next one is due an interval later, or at once if this is `None`.
-    rests_since: Option<Instant>,
+    interval_start: Option<Instant>,
     pub(super) read_bytes: u64,
     pub(super) uncompared_events: u64,
     pub(super) damage: Option<String>,
@@ -66,7 +69,7 @@ impl Record {
     /// `MAX_FAILED_PASSES` errors in a row, the error is reported as damage. Two kinds of error don't count:
     /// damage, which the stream reports itself, and `Fenced`, which only means that the stream was closed.
     fn add_failure(&mut self, error: &Error) {
-        self.rests_since = None;
+        self.interval_start = None;
         if error.damage().is_some() || matches!(error, Error::Fenced) {
             return;
         }
@@ -87,7 +90,7 @@ impl Record {
         self.repairs += count;
         self.last_repair = Some((SystemTime::now(), last));
         // Make the next pass due at once, because where one block was bad, others often are too.
-        self.rests_since = None;
+        self.interval_start = None;
     }
 
     /// Records the damage and the repairs that a stream and its replica report, and logs those that are new.
@@ -140,9 +143,10 @@ impl Record {
         }
         self.add_comparison(pass.difference, pass.uncompared_events);
         // The next pass is due at once if the replicas differ, or if the other files couldn't be checked.
+        // Damage makes it due too, but `is_due` checks that.
         let is_incomplete = matches!(other_files, OtherFiles::Unchecked | OtherFiles::Unreadable(_));
         let needs_early_pass = self.difference.is_some() || is_incomplete;
-        self.rests_since = if needs_early_pass { None } else { Some(pass.began) };
+        self.interval_start = if needs_early_pass { None } else { Some(pass.began) };
         match other_files {
             OtherFiles::Intact => {
                 self.checked_at = Some(pass.began_at);
@@ -168,12 +172,12 @@ impl Record {
 
     /// Whether it is time for another pass, if passes are normally `interval` apart.
     fn is_due(&self, interval: Duration) -> bool {
-        // A damaged pipeline is read again at once, so that the report ends soon after a repair.
+        // A damaged pipeline is read again at once, so that a repaired one soon stops being shown as damaged.
         if self.damage.is_some() {
             return true;
         }
-        match self.rests_since {
-            Some(last_pass_began) => last_pass_began.elapsed() >= interval,
+        match self.interval_start {
+            Some(start) => start.elapsed() >= interval,
             // There was no pass yet, or an early one is needed.
             None => true,
         }
@@ -206,7 +210,7 @@ pub(crate) struct Scrubs {
     options: Mutex<ScrubOptions>,
     records: Mutex<BTreeMap<String, Record>>,
     /// When the pipelines that can't be opened were last looked at.
-    retried: Mutex<Option<Instant>>,
+    last_retry: Mutex<Option<Instant>>,
 }
 
 impl Scrubs {
@@ -340,8 +344,8 @@ impl Observer {
                 return;
             }
             // Look for due pipelines at least every `POLL_INTERVAL`, so that a new or damaged one needn't
-            // wait for the whole interval. The lower bound keeps a tiny interval from making this loop spin.
-            delay = options.interval.0.clamp(REOPEN_POLL_INTERVAL, POLL_INTERVAL);
+            // wait for the whole interval.
+            delay = options.interval.0.clamp(MIN_POLL_INTERVAL, POLL_INTERVAL);
         }
     }
 
@@ -382,8 +386,8 @@ impl Observer {
     ) -> Result<Option<Pass>, Stopped> {
         let mut comparison = self.cluster.as_deref().map(|cluster| Comparison::new(cluster, name));
         loop {
-            // Only replicas of the same leader must agree. So note the leader's epoch before reading, and
-            // `compare` gives no verdict if it has changed by then.
+            // Replicas need to agree only while they have the same leader. So note the leader's epoch before
+            // the step reads events. `compare` gives no verdict if the epoch has changed meanwhile.
             let epoch = comparison.as_ref().and_then(Comparison::epoch);
             match scrub.step() {
                 Ok(Some(scrubbed)) => {
@@ -440,11 +444,12 @@ impl Observer {
         Ok(true)
     }
 
-    /// Tries again to open pipelines and to start stages that have failed, at most once in [`POLL_INTERVAL`].
+    /// Retries the pipelines that failed to open, and the stages that failed to start. Does nothing if the
+    /// last retry was less than [`POLL_INTERVAL`] ago.
     fn retry_failed_pipelines(&self) {
-        let mut retried = lock(&self.scrubs.retried);
-        if retried.is_none_or(|at| at.elapsed() >= POLL_INTERVAL) {
-            *retried = Some(Instant::now());
+        let mut last_retry = lock(&self.scrubs.last_retry);
+        if last_retry.is_none_or(|at| at.elapsed() >= POLL_INTERVAL) {
+            *last_retry = Some(Instant::now());
             self.pipelines.retry_after_disk_errors();
             for hosted in self.pipelines.list() {
                 hosted.pipeline.retry_failed_starts();
@@ -452,10 +457,11 @@ impl Observer {
         }
     }
 
-    /// Returns a scrub of a pipeline's stream, or of the cluster's list of pipelines, or `None` if that
-    /// stream isn't open. A replica is also told to check the files beside its stream.
+    /// Asks the pipeline's replica, if it has one, to check the files beside its stream. Returns a scrub of
+    /// the stream itself for the caller to run, or `None` if the stream isn't open.
     fn begin_pass(&self, name: &str) -> Option<Scrub> {
         if name == CLUSTER {
+            // `scrub_list` takes both steps for the cluster's list of pipelines.
             return self.cluster.as_ref()?.scrub_list();
         }
         if let Some(cluster) = &self.cluster {
@@ -501,16 +507,18 @@ impl Observer {
         Ok(files)
     }
 
-    /// Returns `Intact` if the pipeline's Raft replica has found its own files intact in a check that began
-    /// at `since` or later, or if there is no such replica. Otherwise returns `Unreadable` if its last check
-    /// has failed, and `Unchecked` if not.
+    /// Returns what the pipeline's Raft replica has found out about its own files:
+    ///
+    /// - `Intact` if a check that began at `since` or later left them intact, or there is no Raft replica.
+    /// - Otherwise `Unreadable` if the replica's last check has failed.
+    /// - Otherwise `Unchecked`.
     fn files_of_replica(&self, name: &str, since: Instant) -> OtherFiles {
         let Some(cluster) = self.cluster.as_deref().filter(|it| it.is_raft()) else {
             return OtherFiles::Intact;
         };
         let replica = if name == CLUSTER { cluster.list_details() } else { cluster.details(name) };
         let Some(replica) = replica else { return OtherFiles::Intact };
-        if replica.scrubbed_at >= Some(since) {
+        if replica.scrubbed_at.is_some_and(|began| began >= since) {
             return OtherFiles::Intact;
         }
         replica.scrub_failure.map_or(OtherFiles::Unchecked, OtherFiles::Unreadable)
@@ -572,12 +580,12 @@ mod tests {
         let change = pipelines.lock_changes();
         let record = pass();
         assert_eq!(record.other_damage.as_deref(), Some("damaged"));
-        assert!(record.checked_at.is_none() && record.rests_since.is_none(), "{record:?}");
+        assert!(record.checked_at.is_none() && record.interval_start.is_none(), "{record:?}");
 
         drop(change);
         let record = pass();
         assert_eq!(record.other_damage, None);
-        assert!(record.checked_at.is_some() && record.rests_since.is_some(), "{record:?}");
+        assert!(record.checked_at.is_some() && record.interval_start.is_some(), "{record:?}");
     }
 
     #[test]

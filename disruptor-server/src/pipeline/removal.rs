@@ -68,12 +68,13 @@ pub(crate) fn is_deleted(name: &str) -> bool {
     from_end.next() == Some(EXTENSION) && from_end.next().is_some_and(is_number) && from_end.next().is_some()
 }
 
-/// Finishes the deletions that an earlier run has left in a data directory.
+/// Removes the directories in `data` that an earlier run has renamed as deleted, but hasn't removed.
 pub(crate) fn remove_leftovers(data: &Path) -> io::Result<()> {
     for entry in fs::read_dir(data)? {
         let entry = entry?;
         let path = entry.path();
-        let is_leftover = is_unnumbered_leftover(&path) || is_deleted(&entry.file_name().to_string_lossy());
+        let is_leftover =
+            was_deleted_by_old_release(&path) || is_deleted(&entry.file_name().to_string_lossy());
         if is_leftover && path.is_dir() {
             remove_files(path);
         }
@@ -83,7 +84,7 @@ pub(crate) fn remove_leftovers(data: &Path) -> io::Result<()> {
 
 /// Whether this is a pipeline that an earlier release has deleted, by renaming it to `NAME.deleted`. If such
 /// a directory still has a definition, it is somebody's copy of a pipeline instead.
-fn is_unnumbered_leftover(path: &Path) -> bool {
+fn was_deleted_by_old_release(path: &Path) -> bool {
     path.extension().is_some_and(|extension| extension == EXTENSION) && !path.join(DEFINITION).exists()
 }
 
@@ -92,11 +93,11 @@ fn try_to_remove(directory: &Path) -> io::Result<()> {
     // Make the renaming durable first. Otherwise a power failure could bring the pipeline back with only some
     // of its files. A failed sync doesn't stop the removal, which may be what frees the disk.
     let _ = files::sync_parent(directory);
-    // Remove the definition durably before the other files, because an earlier release would open any
-    // directory that has a definition. At the limit of open files, removing the definition still works, but
-    // the sync fails, so its error is ignored.
+    // Remove the definition durably before the other files. After a downgrade, an earlier release would open
+    // any directory that has a definition.
     let definition = directory.join(DEFINITION);
     if fs::remove_file(&definition).is_ok() {
+        // Ignore an error: at the limit of open files, the removal works, but this sync fails.
         let _ = files::sync_parent(&definition);
     }
     if_there(fs::remove_dir_all(directory))

@@ -121,13 +121,14 @@ impl Capacity {
     /// Returns how many connections can be opened with the file descriptors that pipelines don't need.
     pub(super) fn max_connections(&self) -> usize {
         let Some(files) = max_files() else { return usize::MAX };
-        let Some(Allowance { active: allowed_active, .. }) = self.scarcest() else { return usize::MAX };
+        let Some(Allowance { active: allowed_streams, .. }) = self.scarcest() else { return usize::MAX };
         let reserved_files = self.reserved();
-        // A server with few pipelines can't reach `allowed_active`, and the files saved go to connections.
-        // The pipelines aren't counted here, but each reserves at least one file, which gives an upper bound.
-        let max_pipelines = reserved_files;
+        // The number of open pipelines isn't known here, but each of them reserves at least one file.
+        let pipelines_at_most = reserved_files;
         // A pipeline has two streams that can be active: its events and its dead letters.
-        let max_active_streams = allowed_active.min(2 * max_pipelines);
+        let streams_at_most = 2 * pipelines_at_most;
+        // Set no files aside for more active streams than exist, so that connections can use those files.
+        let max_active_streams = allowed_streams.min(streams_at_most);
         let used = SERVER_FILES + reserved_files + max_active_streams * FILES_PER_ACTIVE;
         files.saturating_sub(used).max(MIN_CONNECTIONS)
     }

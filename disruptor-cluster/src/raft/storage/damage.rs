@@ -33,7 +33,8 @@ impl Site {
         let checkpoint = self.checkpoint()?;
         let gap = match part.journal(&self.directory) {
             Some(journal) => match repair::find_gap(&journal, damage) {
-                // This is a finding too: too little is left to tell what is missing.
+                // Too little of the journal is left to tell which events it lacks. The diagnosis records that
+                // as `Err(())`. Only other errors make this function fail.
                 Err(error) if error.kind() == io::ErrorKind::InvalidData => Err(()),
                 found => Ok(found?),
             },
@@ -43,38 +44,45 @@ impl Site {
         Ok(Diagnosis { part, checkpoint, gap })
     }
 
-    /// Drops the damaged part of the replica, as the last resort. `is_recovery` says that an operator has
-    /// allowed the loss. Returns what was done, as the rest of a log message after "this replica".
+    /// Drops the damaged part of the replica, as the last resort. Returns what was done, as the rest of a log
+    /// message after "this replica".
+    ///
+    /// `is_recovery` says that an operator is recovering the cluster, and has thereby allowed the loss.
     pub(crate) fn give_up(&self, diagnosis: &Diagnosis, is_recovery: bool) -> io::Result<String> {
         let checkpoint = &diagnosis.checkpoint;
         match &diagnosis.part {
             Part::Events => self.cut(is_recovery),
             Part::Timers => self.give_up_timers(checkpoint, is_recovery),
-            Part::DeadLetters => self.do_without(&self.directory.join("dead"), checkpoint),
-            Part::Consumer(name) => self.do_without(&self.directory.join("consumers").join(name), checkpoint),
+            Part::DeadLetters => self.move_part_aside(&self.directory.join("dead"), checkpoint),
+            Part::Consumer(name) => {
+                self.move_part_aside(&self.directory.join("consumers").join(name), checkpoint)
+            }
         }
     }
 
-    /// Like `give_up`, for the timers.
+    /// Moves the damaged timers aside, or the whole stream if the replica can get the timers back only that
+    /// way. Returns what was done, as `give_up` does.
     fn give_up_timers(&self, checkpoint: &Checkpoint, is_recovery: bool) -> io::Result<String> {
-        // With a blank checkpoint, no entry was applied, and no events are known to be older than Raft's log.
-        // Applying the log then brings all timers back.
+        // A blank checkpoint means that no entry was applied, and that no events are known to be older than
+        // Raft's log. Applying the log then brings all timers back.
         let has_all_timers_in_log = checkpoint.is_blank();
-        // In a recovery, the events must stay, because this replica may have the most events.
+        // In an operator's recovery, this replica might have more events than any other. So it keeps its
+        // stream, even if the timers are lost.
         if is_recovery || has_all_timers_in_log {
-            return self.do_without(&self.directory.join("timers"), checkpoint);
+            return self.move_part_aside(&self.directory.join("timers"), checkpoint);
         }
         // A catch-up copies the leader's timers only into an empty stream, so the whole stream must go.
-        self.begin_again()
+        self.move_stream_aside()
     }
 
     /// Moves one part of the replica aside, and keeps the rest. Returns what was done, as `give_up` does.
-    fn do_without(&self, path: &Path, checkpoint: &Checkpoint) -> io::Result<String> {
-        // If the checkpoint is blank, nothing was applied, so the log brings the part back. The replica then
-        // keeps its id and its log, which may have entries that a majority needs.
+    fn move_part_aside(&self, path: &Path, checkpoint: &Checkpoint) -> io::Result<String> {
+        // Give the replica a new id, which takes away its vote. This must come first: once the part is moved
+        // aside, only the new id shows that something is missing.
+        //
+        // A replica with a blank checkpoint keeps its id and its Raft log, which may have entries that a
+        // majority needs. It has applied no entry yet, so applying the log brings the part back.
         if !checkpoint.is_blank() {
-            // Give the replica a new id, which takes away its vote. This must come first: once the part is
-            // moved aside, only the new id shows that something is missing.
             self.write_checkpoint(&checkpoint.renewed())?;
         }
         // The witness is an empty file beside `path`, which shows that `path` was written. If it stayed,
@@ -89,13 +97,13 @@ impl Site {
 
     /// Truncates the journal at its damage, or moves the whole stream aside if that isn't enough. Returns
     /// what was done, as `give_up` does.
-    fn cut(&self, may_lose_oldest: bool) -> io::Result<String> {
+    fn cut(&self, is_recovery: bool) -> io::Result<String> {
         let journal = self.directory.join("journal");
-        let Some(truncation) = plan_truncation(&journal)? else { return self.begin_again() };
-        // A catch-up only appends, so it can't bring back the oldest events unless the stream is empty. Only
-        // an operator's recovery sets `may_lose_oldest`, because this replica may then have the most events.
-        if lacks_oldest_events(&truncation) && !may_lose_oldest {
-            return self.begin_again();
+        let Some(truncation) = plan_truncation(&journal)? else { return self.move_stream_aside() };
+        // A catch-up only appends, so lost oldest events come back only if the replica starts empty. But in
+        // an operator's recovery, this replica might have more events than any other, so it keeps the rest.
+        if lacks_oldest_events(&truncation) && !is_recovery {
+            return self.move_stream_aside();
         }
         let end = truncation.end();
         // If this removes events that the checkpoint covers, `Site::open` gives the replica a new id, so the
@@ -106,7 +114,7 @@ impl Site {
 
     /// Moves the whole stream aside, so that the replica is empty when it next opens. Returns what was done,
     /// as `give_up` does.
-    fn begin_again(&self) -> io::Result<String> {
+    fn move_stream_aside(&self) -> io::Result<String> {
         Ok(format!("is fetched again; the old one is in {}", move_aside(&self.directory)?.display()))
     }
 }

@@ -112,13 +112,14 @@ impl Link {
         world: &(dyn World + 'static),
     ) -> postcard::Result<Request> {
         if request.len() >= LARGE_BYTES {
+            // Hold the lock during the decoding, so that no later Raft message overtakes this request.
             let _turn = self.raft_order.lock().await;
             return world.unblock(move || postcard::from_bytes(&request)).await;
         }
         let decoded = postcard::from_bytes(&request)?;
-        // The lock is taken only to wait until the earlier large requests are decoded. Requests that aren't
-        // Raft's messages skip this wait. It may be long, because a disk that hangs can block all threads
-        // that could decode.
+        // Take the lock and release it at once, to wait until the earlier large requests are decoded. The
+        // wait can be long, because a disk that hangs can block all threads that could decode. So only Raft's
+        // messages wait.
         if matches!(decoded, Request::Group(_, _, Call::Raft(..))) {
             let _turn = self.raft_order.lock().await;
         }

@@ -102,19 +102,20 @@ impl GroupState {
     }
 
     /// Leases events until the round is full, or no more can be read. Each step leases an open event if one
-    /// is ready, and otherwise reads a new event.
+    /// is ready. Otherwise it reads a new event from the stream, which a later step can lease.
     fn fill_round(&mut self, round: &mut Round<'_>) -> Result<(), GroupError> {
         let mut last = LastEvent::default();
         while round.may_offer_more() {
             if let Some(sequence) = self.next_to_offer(round.lease, last.key) {
                 last = self.offer_event(round, sequence, last)?;
             } else if self.dispatcher.frontier >= round.read_limit {
-                // The group has caught up, so the stream should keep its next events in memory.
+                // The group has caught up. `follow` asks the stream to keep new events in memory for it.
                 self.events.follow();
                 break;
             } else if round.may_read_more() && self.make_room() {
                 last = self.read_in_round(round)?;
             } else {
+                // The round has reached its limit for reading, or there is no room for another open event.
                 break;
             }
         }
@@ -142,8 +143,8 @@ impl GroupState {
         round.offered_bytes += self.bytes_of_offer(sequence, &batch, round.offers.last());
         let was_just_read = last.just_read == Some(sequence);
         let is_new_without_key = if was_just_read {
-            // An event that was just read has never been delivered, so the search in the dispatcher isn't
-            // needed.
+            // A shortcut that saves the lookup in the dispatcher: an event that was just read is always new,
+            // and `last.key` is its key.
             last.key.is_none()
         } else {
             self.dispatcher.is_new_without_key(sequence)

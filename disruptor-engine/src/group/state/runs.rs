@@ -12,19 +12,18 @@ use crate::group::lease;
 use crate::group::stored::{self, Run};
 
 impl GroupState {
-    /// Seals the run that was loaded from the group's files, so that its leases, and those of all earlier
-    /// runs, count only for the events below `end`.
+    /// Seals the current run if it is inherited, so that its leases, and those of all earlier runs, count
+    /// only for the events below `end`. Does nothing if the group has begun the current run itself.
     pub(in crate::group) fn seal(&mut self, end: Sequence) {
         if !self.is_inherited {
-            // The current run wasn't loaded: the group has begun it itself.
             return;
         }
         let is_already_limited = self.sealed_end(self.run.id).is_some_and(|old_end| old_end <= end);
         if is_already_limited {
             return;
         }
-        // The sealed runs are part of the saved state, and the new version makes a save due.
         stored::seal(&mut self.sealed, self.run, end);
+        // The sealed runs are part of the saved state. Raising `version` marks that state as unsaved.
         self.version += 1;
     }
 
@@ -56,7 +55,8 @@ impl GroupState {
 
     /// Ends the run that was loaded from the group's files, and begins a new one.
     fn begin_own_run(&mut self) {
-        // Seal the loaded run, unless it is sealed already.
+        // Make sure that the loaded run is sealed. This changes only a mirrored group, because every other
+        // group was sealed when its stream began to lead.
         self.seal_mirrored();
         // Draw random ids until one differs from those of all sealed runs. The loop runs at least once,
         // because `self.run` is still the loaded run, which is now sealed.

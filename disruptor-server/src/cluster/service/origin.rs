@@ -33,7 +33,8 @@ impl Cluster {
         // The file with the id may have been lost, but a running replica still knows the id.
         let replicas = lock(&self.replicas);
         let replica = replicas.get(service)?;
-        // A halted replica doesn't count, because its log may be becoming local again.
+        // A halted replica doesn't count. `undo_conversion` may have halted it to make the log local again,
+        // and a local log has no id.
         let is_running = replica.replication.is_some();
         is_running.then_some(replica.record.listing.id)
     }
@@ -56,10 +57,11 @@ pub(super) fn has_origin(log: &Stream, id: u64, outputs: &Stream) -> Result<bool
     let current = origin_of(log.directory(), id)?;
     let path = outputs.directory().join(ORIGIN);
     if !path.exists() {
-        // The outputs are new, or were computed from this log before it was replicated, so this replica is
-        // their origin. `mark_current` records that they reflect the last divergence that an operator has
-        // accepted. Without that record, they would count as outdated and be fetched again.
+        // If an operator has accepted a divergence, record that these outputs already reflect it. Otherwise
+        // they would count as outdated, and be fetched again.
         acceptance::mark_current(log, outputs.directory())?;
+        // Outputs without the file are new, or were computed from this log before it was replicated. Either
+        // way, this replica is their origin.
         files::replace(&path, current.as_bytes())?;
     }
     let recorded = fs::read(path)?;
@@ -68,8 +70,8 @@ pub(super) fn has_origin(log: &Stream, id: u64, outputs: &Stream) -> Result<bool
 
 /// Removes the file `ORIGIN` of these outputs if it names the log with this id.
 ///
-/// That log is becoming local again, and gets a new id if it is replicated later. With the old id in the
-/// file, the outputs would then seem to come from another log.
+/// Call this when a replicated log is made local again. The log gets a new id if it is replicated later. With
+/// the old id in the file, the outputs would then seem to come from another log.
 pub(in crate::cluster) fn forget_origin(outputs: &Path, id: u64) -> io::Result<()> {
     let path = outputs.join(ORIGIN);
     let recorded = match fs::read(&path) {
@@ -89,8 +91,8 @@ fn is_same_origin(recorded: &[u8], current: &str) -> bool {
     let recorded = String::from_utf8_lossy(recorded);
     let Some((recorded_id, recorded_aside)) = recorded.split_once(' ') else { return false };
     let Some((current_id, current_aside)) = current.split_once(' ') else { return false };
-    // The names of moved-aside directories sort by their time. If the current name is earlier than the
-    // recorded one, or empty, an operator has only deleted such directories.
+    // The names of moved-aside directories sort by their time, so only a greater name shows a new move. A
+    // smaller or empty name means that an operator has deleted the recorded directory, which is harmless.
     let was_moved_aside_since = current_aside > recorded_aside;
     current_id == recorded_id && !was_moved_aside_since
 }

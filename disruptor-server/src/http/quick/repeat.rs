@@ -80,8 +80,8 @@ impl Repeats {
     pub(super) fn confirm(&mut self) {
         if let Some((head, policy)) = self.proposed.take() {
             let credential = str::from_utf8(&head.text[head.credential.clone()]).unwrap_or_default();
-            // The pass remembers who the caller is. There is none if the credential has expired since the
-            // checks.
+            // A `Pass` stores the result of the checks, such as who the caller is. `Pass::new` returns `None`
+            // if the credential has expired since the checks.
             if let Some(pass) = Pass::new(policy, credential, &head.service) {
                 self.checked = Some((head, pass));
             }
@@ -104,7 +104,8 @@ impl Repeats {
             Some(key) => Some(check_key(key).ok()?),
             None => None,
         };
-        // The pass is no longer valid once the settings have changed, or the caller's ticket has expired.
+        // The pass covers only the head, so each body must still be checked. The pass also becomes invalid
+        // once the settings have changed, or the caller's ticket has expired.
         let may_skip_checks = is_small(body, &pass.policy) && needs_no_conversion(body) && pass.is_valid(app);
         if !may_skip_checks {
             return None;
@@ -113,7 +114,8 @@ impl Repeats {
         let may_call = || guard::admit(&pass.policy, client, arrived, 1) == 1;
         let replied =
             service::try_call(app, &head.service, body, id, pass.caller.as_ref(), arrived, &may_call)?;
-        // This call is now the newest request, so `confirm` must not accept the head of an earlier one.
+        // Forget the head of an earlier request. `confirm` runs once the newest request is in the log, as
+        // this call now is, and would take that as proof that the earlier head has passed the checks.
         self.proposed = None;
         Some(Repeated { answer: Box::pin(await_answer(app, replied)), bytes })
     }

@@ -196,13 +196,12 @@ impl Selector {
             return Some(Role::Named);
         }
         // If the path is `app.log`, then `app.log.1` beside it belongs to the input without further proof.
-        // Any other rotated name, and any with a pattern, counts only if an archive has this directory and
-        // that naming.
         let is_rotation_of_single_file = self.pattern.is_none() && without_suffix(name) == self.name;
         if is_rotation_of_single_file {
             // With `since: 0`, no file counts as older than the input.
             return Some(Role::Rotated { since: 0 });
         }
+        // With another naming, or if the path has a pattern, a rotated file needs a matching archive.
         self.role_in_archive(&self.directory, name, archives, origins)
     }
 
@@ -271,14 +270,14 @@ impl Selector {
 
     /// Describes a rotated file that a search has found in `directory`.
     fn describe_rotated_file(&self, entry: Entry, directory: &Path, origins: &HashSet<&str>) -> RotatedFile {
-        // The search has just found a naming for this name. It can be `None` here only if the file with the
-        // original name has disappeared since.
+        // `unlisted_rotated_files` has just seen `own_naming` succeed for this name. The fallback is needed
+        // only if the file with the original name has disappeared since.
         let naming = self.own_naming(&entry.name, origins).unwrap_or(Naming::Other);
         // The file obviously belongs to the input if it is in the input's directory or directly below it, and
         // is named like an existing file of the input plus a suffix, as `app.log.1` is.
         let is_obvious = self.is_near(directory) && self.is_rotation_of_existing_file(&entry.name);
-        // The caller may add this archive. Its unknown files that are older than this file then count as
-        // predating the input, and aren't read.
+        // The archive that the caller can add, so that `list` finds this file. The input then skips the
+        // archive's unknown files that are older than `since`, because they count as predating the input.
         let archive = Archive { directory: directory.to_owned(), naming, since: entry.version.modified };
         RotatedFile { entry, archive, is_obvious }
     }
@@ -330,9 +329,9 @@ impl Selector {
         directories
     }
 
-    /// Whether a directory belongs to another program, because it or its parent has a current log file that
-    /// is named like the input's, but isn't in the input's directory. For the input `/logs/a/app.log`, the
-    /// file `/logs/b/app.log` makes `/logs/b` and `/logs/b/old` foreign.
+    /// Whether a directory belongs to another program: the directory or its parent has an unrotated file that
+    /// is named like the input's. Files in the input's own directory don't count. For the input
+    /// `/logs/a/app.log`, the file `/logs/b/app.log` makes `/logs/b` and `/logs/b/old` foreign.
     fn is_foreign(&self, directory: &Path) -> bool {
         let directory_and_parent = directory.ancestors().take(2);
         for candidate in directory_and_parent {
