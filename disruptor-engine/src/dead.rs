@@ -99,11 +99,10 @@ impl Consumer {
         // Reserve the exception's memory first, so that a full budget fails before the letter is written.
         self.make_room(named, &outcome)?;
         let letters = DeadLetters::of(&self.core)?;
-        // `guard` fails if the stream has been closed and opened again, so that the directory has another
-        // owner. The dead letter is written outside `guard`, because that write blocks while the disk is
-        // full, and the stream can't close during `guard`. The dead-letter stream is protected by its own
-        // lock.
+        // Only a check: fail if the stream has been closed, and another owner has opened its directory since.
         self.core.consumers.fence.guard(|| Ok(()))?;
+        // Write outside `guard`. This write blocks while the disk is full, and inside `guard` it would keep
+        // the stream from closing. The dead-letter stream is protected by its own lock.
         letters.add(&named.name, [Failed { sequence, reason: &reason, stored }])?;
         // Crash tests can stop here, with the dead letter stored but not the exception.
         files::point("dead.added");

@@ -66,7 +66,7 @@ pub(crate) struct Exceptions {
     /// Set while the file needs a rewrite, because it may differ from `known`. The file is still right about
     /// the events below this sequence, so until the rewrite, only positions up to it may be stored.
     trusted_below: Option<Sequence>,
-    /// The exception that the stored position names. It stays in the file, so that its absence proves damage.
+    /// The exception that the stored position names. Pruning keeps it, because `has_lost` looks for it.
     witnessed: Option<Sequence>,
     /// When the number of exceptions reaches this threshold, the exceptions of removed events are pruned.
     prune_from: usize,
@@ -168,7 +168,7 @@ impl Exceptions {
     /// Prunes the exceptions below `first`, whose events retention has removed.
     pub(crate) fn forget_before(&mut self, first: Sequence) -> Result<(), Error> {
         let count_before = self.known.len();
-        // Keep the exception that is stored with the position. A file without it would look damaged.
+        // Keep the witnessed exception. Without it, `has_lost` would take a torn last record for damage.
         self.known.retain(|sequence, _| *sequence >= first || Some(*sequence) == self.witnessed);
         let count = self.known.len();
         // The next pruning is due when the number has doubled.
@@ -281,7 +281,7 @@ pub(super) fn has_lost(mut records: &[u8], synced: Sequence) -> bool {
             return false;
         }
     }
-    // All records are readable.
+    // `synced` has no record. That alone doesn't count as damage, as long as all records are readable.
     false
 }
 
@@ -301,13 +301,14 @@ pub(super) fn encode_counts(position: Sequence, counts: &Counts) -> Vec<u8> {
     frame(position, COUNTS, &counts.encode())
 }
 
-/// Returns a record: the length and the checksum, and then the sequence, the kind and the body.
-fn frame(sequence: Sequence, kind: u8, body: &[u8]) -> Vec<u8> {
-    // The first 8 bytes are for the length and the checksum of the rest, and are filled in last.
+/// Returns a record: the length and the checksum, and then the body. The body holds the sequence, the kind
+/// and the `payload`, which is an exception's reason or the encoded counts.
+fn frame(sequence: Sequence, kind: u8, payload: &[u8]) -> Vec<u8> {
+    // The first 8 bytes are for the length and the checksum of the body, and are filled in last.
     let mut record = vec![0; 8];
     record.extend(sequence.to_le_bytes());
     record.push(kind);
-    record.extend(body);
+    record.extend(payload);
     let length = record.len() as u32 - 8;
     record[..4].copy_from_slice(&length.to_le_bytes());
     let checksum = crc32c::crc32c(&record[8..]);
@@ -315,8 +316,8 @@ fn frame(sequence: Sequence, kind: u8, body: &[u8]) -> Vec<u8> {
     record
 }
 
-/// Returns the offset and the sequence of the first record whose offset is greater than `bytes`, or `None` if
-/// the exceptions end before that.
+/// Finds where to split `records` into a chunk of about `bytes` bytes and the rest. Returns the offset and
+/// the sequence of the first exception that begins beyond `bytes`, or `None` if there is no such exception.
 pub(crate) fn first_beyond(records: &[u8], bytes: usize) -> Option<(usize, Sequence)> {
     let mut rest = records;
     loop {
@@ -332,29 +333,29 @@ pub(crate) fn first_beyond(records: &[u8], bytes: usize) -> Option<(usize, Seque
 struct Frame<'a> {
     sequence: Sequence,
     kind: u8,
-    body: &'a [u8],
+    payload: &'a [u8],
 }
 
-/// Reads the first record, and moves `bytes` past it.
+/// Reads the first record, and moves `bytes` past it. Returns `None` if it is truncated or damaged.
 fn unframe<'a>(bytes: &mut &'a [u8]) -> Option<Frame<'a>> {
     let (length, rest) = bytes.split_first_chunk()?;
     let (checksum, rest) = rest.split_first_chunk()?;
-    let (record, rest) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
-    if crc32c::crc32c(record) != u32::from_le_bytes(*checksum) {
+    let (body, later_records) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
+    if crc32c::crc32c(body) != u32::from_le_bytes(*checksum) {
         return None;
     }
-    let (sequence, record) = record.split_first_chunk()?;
-    let (kind, body) = record.split_first()?;
-    *bytes = rest;
-    Some(Frame { sequence: Sequence::from_le_bytes(*sequence), kind: *kind, body })
+    let (sequence, kind_and_payload) = body.split_first_chunk()?;
+    let (kind, payload) = kind_and_payload.split_first()?;
+    *bytes = later_records;
+    Some(Frame { sequence: Sequence::from_le_bytes(*sequence), kind: *kind, payload })
 }
 
 /// Reads the first exception, and moves `bytes` past it. Returns `None` at the end of the input, at a
 /// truncated or damaged record, and at a record of another kind, such as the counts.
 fn decode(bytes: &mut &[u8]) -> Option<(Sequence, Outcome)> {
     let mut rest = *bytes;
-    let Frame { sequence, kind, body } = unframe(&mut rest)?;
-    let reason = String::from_utf8_lossy(body).into_owned();
+    let Frame { sequence, kind, payload } = unframe(&mut rest)?;
+    let reason = String::from_utf8_lossy(payload).into_owned();
     let outcome = match kind {
         REJECTED => Outcome::Rejected(reason),
         DEAD => Outcome::Dead(reason),
@@ -385,7 +386,7 @@ fn decode_all(bytes: &mut &[u8]) -> Decoded {
 /// Returns the counts in the first record, if it is intact and holds counts.
 fn decode_counts(mut records: &[u8]) -> Option<Counts> {
     match unframe(&mut records) {
-        Some(Frame { kind: COUNTS, body, .. }) => Counts::decode(body),
+        Some(Frame { kind: COUNTS, payload, .. }) => Counts::decode(payload),
         _ => None,
     }
 }

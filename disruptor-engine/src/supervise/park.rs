@@ -29,7 +29,7 @@ pub struct Parking {
     step: Option<Step>,
     wake_ups: Option<(EventListener, Option<Alarm>)>,
     /// The last position that was seen while the stream was idle, and when it was first seen.
-    moved: Option<(Sequence, Instant)>,
+    stalled_at: Option<(Sequence, Instant)>,
 }
 
 /// The wait between two steps of a supervisor.
@@ -152,20 +152,20 @@ impl<T: Task> Supervisor<T> {
         true
     }
 
-    /// Returns the time at which the supervisor may park. That is now if it has handled all committed events.
-    /// Otherwise it keeps its thread until its position hasn't moved for a while, because the next event or
-    /// retry may be imminent. `parking.moved` remembers since when the position has stood still.
+    /// Returns the earliest time at which the supervisor parks. Without a backlog, that is now. With a
+    /// backlog, it waits for an upstream consumer or a retry, and that wait may end soon. So it parks only
+    /// after its position has stood still for a while.
     fn parks_at(&self, parking: &mut Parking, policy: &IdlePolicy) -> Instant {
         let now = Instant::now();
         let position = self.handled.position;
         if position >= self.consumer.core.signal.committed() {
             return now;
         }
-        let stalled_since = match parking.moved {
+        let stalled_since = match parking.stalled_at {
             Some((last_position, since)) if last_position == position => since,
             _ => now,
         };
-        parking.moved = Some((position, stalled_since));
+        parking.stalled_at = Some((position, stalled_since));
         stalled_since + policy.timeout().min(MAX_BACKLOG_WAIT)
     }
 }

@@ -117,10 +117,12 @@ fn read_authorities(paths: &[PathBuf], problems: &mut Vec<Problem>) -> Vec<Certi
 
 /// Whether `path` is absolute, has no `..`, and lies in one of the allowed `directories`.
 ///
-/// `path` needn't exist yet. The first of `ancestors` that exists is checked with its symlinks resolved,
-/// because a symlink could lead out of an allowed directory. `ancestors` go upwards. For a stage's directory
-/// they begin at `path`. For an input's file they begin at its directory, and a file that is a link is
-/// checked elsewhere.
+/// A symlink could lead out of an allowed directory, but `path` needn't exist yet. So this resolves the
+/// symlinks of the first of `ancestors` that exists, and checks the result too.
+///
+/// For a stage's directory, `ancestors` is `path.ancestors()`, which begins with `path` itself. For an
+/// input's file, it begins with the file's directory. If that file is a symlink, the input must check its
+/// target with `may_read_real`.
 pub(crate) fn is_below_any<'a>(
     path: &Path,
     mut ancestors: impl Iterator<Item = &'a Path>,
@@ -132,14 +134,14 @@ pub(crate) fn is_below_any<'a>(
 }
 
 /// Whether `path` lies in the directory `allowed`, or is `allowed` itself. `real_ancestor` is the nearest
-/// existing ancestor of `path`, with its symlinks resolved. For a directory, that may be `path` itself.
+/// existing ancestor of `path`, with its symlinks resolved. A stage's directory counts as its own ancestor.
 fn is_below(path: &Path, real_ancestor: &Path, allowed: &Path) -> bool {
     if !path.starts_with(allowed) {
         return false;
     }
     match allowed.canonicalize() {
-        // The operator has allowed exactly this path, which may be an input's file. `real_ancestor` is then
-        // the file's directory. It lies above `allowed`, so the comparison is the reverse of the usual one.
+        // The operator has allowed exactly this path. For a stage's directory, the two resolved paths are
+        // equal. For an input's file, `real_ancestor` is the file's directory, and so lies above `allowed`.
         Ok(real_allowed) if path == allowed => real_allowed.starts_with(real_ancestor),
         // The usual case: no symlink may lead out of the allowed directory.
         Ok(real_allowed) => real_ancestor.starts_with(real_allowed),

@@ -424,10 +424,10 @@ impl<'a, D: Declaration> Request<'a, D> {
 
     /// Fails if this thread runs one of the service's own effects, and waiting for a reply could deadlock.
     fn check_own_effect(&self) -> Result<(), CallError> {
-        let Some(held_from) = acting_effect(&self.shared.signals) else { return Ok(()) };
-        // While the effect waits, the ring can't reuse its slots from `held_from` on. Behind a long backlog,
-        // the new call would therefore never get a slot.
-        if self.has_long_backlog(held_from) {
+        let Some(first_unreleased) = acting_effect(&self.shared.signals) else { return Ok(()) };
+        // Until the effect's handler returns, the ring can't reuse any slot from `first_unreleased` on. If
+        // many entries follow that slot, the new call would never get a slot, and the handler never a reply.
+        if self.has_long_backlog(first_unreleased) {
             let reason =
                 "an effect can't wait for its own service while calls wait for the effect: use `follow_up`";
             return Err(invalid(reason.to_owned()));
@@ -525,8 +525,8 @@ impl<'a, D: Declaration> Request<'a, D> {
     /// and `NotLeader` into `Recovering`, so that the request waits for the start.
     #[inline]
     fn attempt<T>(&self, try_once: impl FnOnce() -> Result<T, CallError>) -> Result<T, CallError> {
-        // Read the flag before the attempt, because the service may start right after refusing it, and the
-        // start clears the flag.
+        // Read the flag first. The service could start just after it has refused the attempt, and the start
+        // clears the flag. A later read would then let the outdated refusal through.
         let is_about_to_start = self.shared.signals.is_expected.get();
         match try_once() {
             Err(CallError::Closed | CallError::NotLeader) if is_about_to_start => Err(CallError::Recovering),
@@ -553,7 +553,8 @@ impl<'a, D: Declaration> Request<'a, D> {
         self.shared.gate.retry_interval().or(effect_interval)
     }
 
-    /// Like [`retry`](Self::retry), for a task. It doesn't wait for a service that has yet to start.
+    /// Like [`retry`](Self::retry), for a task. Unlike `retry`, it doesn't wait for a service that has yet to
+    /// start, and doesn't call `check_own_effect`. The methods that make calls do that once, beforehand.
     pub(crate) async fn retry_async<T>(
         &self,
         mut try_once: impl FnMut(Option<Instant>) -> Result<T, CallError>,

@@ -79,7 +79,7 @@ impl StageProgress {
     /// Stores the progress of this server's stages in the log, if it has changed.
     pub(super) fn export(&mut self, log: &Stream, outputs: &Stream) -> Result<(), BoxError> {
         let mirror = Mirror::new(outputs);
-        // `saves` grows whenever a state or a note of the outputs is saved. Read them again only if it has.
+        // `saves` counts the saves of the outputs' states and notes. Read those again only after a new save.
         let saves = mirror.saves();
         let has_new_states = self.saves != Some(saves);
         // Read the saved states before the positions, so that no exported state is ahead of its stage's
@@ -113,6 +113,8 @@ impl StageProgress {
                 mirror.apply(&Progress { consumer, from, position, outcomes })?;
             }
         }
+        // The states come after the positions, because `save_state` ignores a state that is ahead of its
+        // position. The list also has the outputs' notes, whose names aren't in `stages`.
         for (consumer, next, bytes) in changed(&states, &self.states) {
             mirror.save_state(&SavedState { consumer, next, bytes })?;
         }

@@ -1,7 +1,7 @@
 //! Sets the envelope fields from a request on its events, and publishes the events to the queue.
 //!
 //! The *envelope fields* are what an event has besides its data, such as its key, kind and attributes. The
-//! events' key, `query.key`, is unrelated to the request's idempotency key, `Envelope::key`.
+//! events' key, `query.key`, is unrelated to the request's idempotency key, `Envelope::request_key`.
 //!
 //! A *condition*, or `Expectation`, says which event must be the last one, of a key or of the pipeline, for
 //! the request to be published. A *binary* CloudEvent has its attributes in the headers, and a *structured*
@@ -36,7 +36,7 @@ const MAX_CHUNK_EVENTS: usize = 1 << 16;
 #[derive(Clone, Debug)]
 pub(super) struct Envelope {
     pub(super) query: PublishQuery,
-    key: Option<RequestKey>,
+    request_key: Option<RequestKey>,
     expectation: Option<Expectation>,
     cloud_mode: Option<Mode>,
     /// For CloudEvents, the fields of each event.
@@ -51,7 +51,7 @@ struct RequestKey {
     key: String,
     part: Option<u32>,
     /// What follows the request's last event.
-    end: Next,
+    followed_by: Next,
 }
 
 /// Where some events are in their request. The default stands for a whole request.
@@ -73,7 +73,7 @@ impl RequestKey {
     fn parse(headers: &HeaderMap) -> Result<Option<Self>, ApiError> {
         let key = idempotency_key(headers)?;
         let Some(part) = headers.get(IDEMPOTENCY_PART) else {
-            return Ok(key.map(|key| Self { key: key.to_owned(), part: None, end: Next::End }));
+            return Ok(key.map(|key| Self { key: key.to_owned(), part: None, followed_by: Next::End }));
         };
         let key =
             key.ok_or_else(|| ApiError::invalid_parameter("Idempotency-Part needs an Idempotency-Key"))?;
@@ -84,27 +84,29 @@ impl RequestKey {
 
     /// Parses a key of the form `KEY-NUMBER`, with the value of `Idempotency-Part`.
     fn of_part(numbered_key: &str, part: &[u8]) -> Option<Self> {
-        let end = match part {
+        let followed_by = match part {
             b"more" => Next::Part,
             b"last" => Next::End,
             b"unknown" => Next::Unknown,
             _ => return None,
         };
         let (key, number) = numbered_key.rsplit_once('-').filter(|(key, _)| !key.is_empty())?;
-        Some(Self { key: key.to_owned(), part: Some(number.parse().ok()?), end })
+        Some(Self { key: key.to_owned(), part: Some(number.parse().ok()?), followed_by })
     }
 
-    /// Returns the idempotency key with which to publish `events` events, after the request's first `before`
-    /// events. The key assumes that the request ends with these events, and `key_for_chunk` corrects that if
-    /// it doesn't. Fails if `before + events` exceeds `MAX_EVENTS_WITH_KEY`.
-    fn stream_key(&self, before: u64, events: usize) -> Result<IdempotencyKey<'_>, ApiError> {
-        if before + events as u64 > MAX_EVENTS_WITH_KEY {
+    /// Returns the idempotency key with which to publish the request's next `count` events. `before` is the
+    /// number of its earlier events. Fails if together they exceed `MAX_EVENTS_WITH_KEY`.
+    ///
+    /// The key also tells the stream what follows these events. It assumes that they end the request, and
+    /// `key_for_chunk` corrects that if they don't.
+    fn stream_key(&self, before: u64, count: usize) -> Result<IdempotencyKey<'_>, ApiError> {
+        if before + count as u64 > MAX_EVENTS_WITH_KEY {
             let detail =
                 format!("a request with an Idempotency-Key can have at most {MAX_EVENTS_WITH_KEY} events");
             return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, detail)
                 .help("divide the events among several requests, each with a key of its own"));
         }
-        let key = IdempotencyKey::new(&self.key).after(before as u32).followed_by(self.end);
+        let key = IdempotencyKey::new(&self.key).after(before as u32).followed_by(self.followed_by);
         Ok(match self.part {
             Some(part) => key.part(part),
             None => key,
@@ -142,9 +144,16 @@ impl Envelope {
                 "`correlation` can't begin with a NUL character and `attributes`",
             ));
         }
-        let key = RequestKey::parse(headers)?;
+        let request_key = RequestKey::parse(headers)?;
         let expectation = Expectation::parse(&query, headers)?;
-        Ok(Self { query, key, expectation, cloud_mode: None, cloud_fields: Vec::new(), content_type: None })
+        Ok(Self {
+            query,
+            request_key,
+            expectation,
+            cloud_mode: None,
+            cloud_fields: Vec::new(),
+            content_type: None,
+        })
     }
 
     /// Treats the request as CloudEvents, if its headers declare that.
@@ -219,7 +228,7 @@ impl Envelope {
     }
 
     pub(super) fn has_key(&self) -> bool {
-        self.key.is_some()
+        self.request_key.is_some()
     }
 
     /// Whether the request can be repeated without storing any event twice. That takes an idempotency key, or
@@ -234,7 +243,7 @@ impl Envelope {
     pub(super) fn field_bytes(&self, events: usize) -> usize {
         let PublishQuery { key, kind, correlation, causation, .. } = &self.query;
         // The idempotency key is stored as each event's id.
-        let id_bytes = self.key.as_ref().map_or(0, |key| key.key.len());
+        let id_bytes = self.request_key.as_ref().map_or(0, |it| it.key.len());
         let attribute_bytes = self.attributes().map_or(0, Attributes::stored_bytes);
         let text_bytes: usize =
             [key, kind, correlation, causation].into_iter().flatten().map(String::len).sum();
@@ -244,7 +253,7 @@ impl Envelope {
     /// Waits until no other request is publishing with this request's idempotency key, and keeps others from
     /// using the key until the result is dropped. Returns `None` if the request has no key.
     pub(super) async fn claim<'a>(&self, hosted: &'a Hosted) -> Option<Claim<'a>> {
-        match &self.key {
+        match &self.request_key {
             Some(key) => Some(hosted.claim(&key.key).await),
             None => None,
         }
@@ -263,6 +272,7 @@ impl Envelope {
         let PublishQuery { key, kind, correlation, causation, .. } = &self.query;
         let attributes = self.attributes();
         messages(part).zip(before as usize..).map(move |(mut message, index)| {
+            // A CloudEvent's own fields come first, so that the query's key and kind overwrite them.
             if let Some(Some(fields)) = self.cloud_fields.get(index) {
                 message = fields.apply(message);
             }
@@ -289,7 +299,7 @@ impl Envelope {
     /// different events. `events` must be the last events of the request, and `before` is the number of
     /// earlier ones. A request without a key always passes.
     pub(super) fn check(&self, hosted: &Hosted, events: &Events, before: u64) -> Result<(), ApiError> {
-        let Some(key) = &self.key else { return Ok(()) };
+        let Some(key) = &self.request_key else { return Ok(()) };
         let messages = events.parts(usize::MAX).flat_map(|part| self.messages(part, before));
         let publisher = hosted.pipeline.stream().publisher();
         Ok(publisher.check_key(key.stream_key(before, events.len())?, messages)?)
@@ -306,7 +316,7 @@ impl Envelope {
         place: Place<'_>,
         sent: &mut Vec<Sent>,
     ) -> Result<(), ApiError> {
-        let key = match &self.key {
+        let key = match &self.request_key {
             Some(key) => Some(key.stream_key(place.before, events.len())?),
             None => None,
         };
@@ -315,6 +325,7 @@ impl Envelope {
         };
         // Box this future, so that the futures of all other requests stay small.
         let receipt = Box::pin(self.publish_if(hosted, expectation, key, events)).await?;
+        // `store` recognises a request without events by an empty `sent`.
         if !events.is_empty() {
             sent.push(Sent { receipt, events: events.len() as u64 });
         }
@@ -339,6 +350,7 @@ impl Envelope {
         for chunk in events.parts(max_events.min(MAX_CHUNK_EVENTS)) {
             let length = chunk.len() as u64;
             let is_last_chunk = start + length >= end;
+            // What follows this chunk in the request. `None` means that the request ends with it.
             let next = if is_last_chunk { place.next } else { Some(Next::Event) };
             let chunk_key = key.map(|key| key_for_chunk(key, start, next));
             // If the journal has lost the events of the `previous` receipt, `publish` refuses this chunk. So
@@ -369,6 +381,7 @@ impl Envelope {
         if events.len() > stream.ring_size() {
             return Err(PublishError::TooManyEvents { events: events.len(), most: stream.ring_size() }.into());
         }
+        // A conditional request is published whole (`needs_whole_body`), so it has 0 earlier events.
         let messages: Vec<_> = events.parts(usize::MAX).flat_map(|part| self.messages(part, 0)).collect();
         // This is the events' key, and not the idempotency key. A condition on the whole pipeline ignores it.
         let condition = expectation.to_condition(self.query.key.as_deref().unwrap_or_default(), hosted)?;

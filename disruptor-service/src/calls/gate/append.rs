@@ -96,8 +96,9 @@ impl<R> Gate<R> {
 
     /// Writes scheduled calls, of which the first was due at `due`.
     ///
-    /// The calls were chosen when the stages had handled the entries below `next`. A later entry that can
-    /// change a state may cancel them, so this fails with [`CallError::Busy`] if there is one.
+    /// The calls were chosen when the stages had handled the entries below `next`. Fails with
+    /// [`CallError::Busy`] if the log has a later entry that can change a state, because that entry might
+    /// cancel the calls.
     pub(crate) fn append_scheduled(
         &self,
         calls: &[OwnCall],
@@ -109,8 +110,7 @@ impl<R> Gate<R> {
             return Err(CallError::Busy);
         }
         let receipt = inner.publish_own(calls)?;
-        // Other calls must wait until these are processed or lost. `is_overtaking` checks that with this
-        // field.
+        // With this field, `is_overtaking` makes other calls wait until these are processed or lost.
         inner.scheduled = Some(Scheduled { due, receipt });
         Ok(())
     }
@@ -134,7 +134,8 @@ impl<R> Gate<R> {
         inner.publish_own(calls)
     }
 
-    /// Writes either messages from another service, or other entries of channels, such as deliveries. Fails
+    /// Writes entries of channels. Either all of them are messages from another service, or none is. The
+    /// others concern a channel's progress, such as how many messages its receiver has committed. Fails
     /// with `Busy` while a backup keeps the entries of channels out of the log.
     ///
     /// Unlike clients' calls, these entries are accepted while a channel is full, because services that send
@@ -146,6 +147,8 @@ impl<R> Gate<R> {
     ) -> Result<Receipt, CallError> {
         let encoded: Vec<_> = entries.iter().map(Entry::encode).collect();
         let origins = encode_origins(entries);
+        // Only messages have an origin, so `origins` is empty for other entries.
+        let are_messages = !origins.is_empty();
         let events = encoded.iter().enumerate().map(|(index, (kind, payload))| {
             let event = message(payload, entries[index].caller()).kind(kind.unwrap_or_default());
             match origins.get(index) {
@@ -153,8 +156,6 @@ impl<R> Gate<R> {
                 None => event,
             }
         });
-        // Only messages have an origin.
-        let are_messages = !origins.is_empty();
         let inner = &mut *lock(&self.inner);
         if are_messages {
             self.check_messages_may_enter(inner, arrived)?;

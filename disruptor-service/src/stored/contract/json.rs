@@ -327,7 +327,7 @@ pub(super) struct OldData {
 /// Returns each change that keeps the new schema's type from reading the old one's data.
 pub(super) fn compare(old: &Value, new: &Value, path: &str, data: OldData) -> Breaks {
     let mut comparison =
-        Comparison { old_root: old, new_root: new, data, open: HashSet::new(), breaks: Breaks::new() };
+        Comparison { old_root: old, new_root: new, data, seen: HashSet::new(), breaks: Breaks::new() };
     comparison.schemas(old, new, path, Buffered { old: false, new: false });
     comparison.breaks
 }
@@ -368,7 +368,7 @@ struct Comparison<'a> {
     data: OldData,
     /// The pairs that are being compared, and the finished pairs that have references. They are skipped when
     /// they occur again, which ends the recursion of a recursive type.
-    open: HashSet<Pair>,
+    seen: HashSet<Pair>,
     breaks: Breaks,
 }
 
@@ -443,7 +443,7 @@ impl Comparison<'_> {
     fn schemas(&mut self, old: &Value, new: &Value, path: &str, buffered: Buffered) {
         let pair = || Pair { old: old.to_string(), new: new.to_string(), buffered };
         // Skip a pair that has been seen, or a recursive type would be compared forever.
-        let is_new_pair = self.open.insert(pair());
+        let is_new_pair = self.seen.insert(pair());
         if !is_new_pair {
             return;
         }
@@ -455,7 +455,7 @@ impl Comparison<'_> {
         let may_be_recursive = old.to_string().contains("$ref");
         if !may_be_recursive {
             // The pair may occur at other paths too. Forget it, so that its breaks are reported at each.
-            self.open.remove(&pair());
+            self.seen.remove(&pair());
         }
     }
 
@@ -474,7 +474,8 @@ impl Comparison<'_> {
             return;
         };
         let path = old.extend_path(path);
-        self.forms(old, &news[new_index], &path, buffered.inside(old, olds, news));
+        self.compare_forms(old, &news[new_index], &path, buffered.inside(old, olds, news));
+        // Serde tries untagged variants in order, so an earlier one could get the data first.
         if self.may_be_intercepted(old, &olds[..old_index], &news[..new_index]) {
             let reason = "has a new or changed untagged variant, which could take the data of a later one";
             self.refuse(&path, reason);
@@ -531,7 +532,7 @@ impl Comparison<'_> {
 
     /// Compares an old form with its counterpart, and records a break wherever the new form takes fewer
     /// values.
-    fn forms(&mut self, old: &Form, new: &Form, path: &str, buffered: Buffered) {
+    fn compare_forms(&mut self, old: &Form, new: &Form, path: &str, buffered: Buffered) {
         self.other_keywords(old, new, path);
         // If the new form takes only one constant, the old form must have the same one. Null is exempt,
         // because that type has only one value anyway.
@@ -550,17 +551,18 @@ impl Comparison<'_> {
     }
 
     /// Records a break for each keyword of the new form that isn't `UNDERSTOOD`, and is new or has changed.
-    /// There are two exceptions. The range of a number may change, because `numbers` checks it. The pattern
-    /// of a `Caller` may change from the one without the prefix `service:` to the one with it.
+    /// The two exceptions are a number's range and the pattern of a `Caller`.
     fn other_keywords(&mut self, old: &Form, new: &Form, path: &str) {
         for (keyword, value) in &new.keywords {
             if UNDERSTOOD.contains(&keyword.as_str()) || old.get(keyword) == value {
                 continue;
             }
+            // `numbers` checks the range.
             let is_range =
                 new.kind() == "number" && ["format", "minimum", "maximum"].contains(&keyword.as_str());
-            let is_caller = old.get(keyword) == PATTERN_WITHOUT_SERVICES && value == PATTERN;
-            if !is_range && !is_caller {
+            // The pattern of a `Caller` can gain the prefix `service:`. Stored callers still match it then.
+            let widens_caller = old.get(keyword) == PATTERN_WITHOUT_SERVICES && value == PATTERN;
+            if !is_range && !widens_caller {
                 self.refuse(path, format!("now has `{keyword}: {value}`, which stored data may not meet"));
             }
         }
@@ -651,6 +653,7 @@ impl Comparison<'_> {
                 && let Some((added, _)) = first_added
             {
                 // Removing a field is allowed. But a build that also adds one may have renamed the field.
+                // `is_previous` says that both changes are from one build: none lies between old and new.
                 self.refuse(
                     &path,
                     format!("is gone and `{added}` is new; if it was renamed, its value would be lost"),
