@@ -101,7 +101,8 @@ impl Voters {
     fn sender_of(&self, ack: Ack, log: u64, now: Instant) -> Peer {
         match self.peers.get(&ack.node) {
             Some(known) if known.ack.instance == ack.instance => Peer { ack, heard: now, ..*known },
-            // The node is new, or has another replica than before.
+            // The node is new, or has another replica than before. Appearing doesn't count as keeping up, so
+            // the replica's timeout runs from `self.since`, as if it had sent no ack.
             _ => {
                 let appeared = Appearance { at: now, log };
                 Peer { ack, heard: now, appeared, kept_up: self.since, furthest: None }
@@ -172,9 +173,8 @@ impl Voters {
         (voters.len() - lapsed.len() < majority(voters.len())).then_some(lapsed)
     }
 
-    /// Returns the voters with full disks, if no majority can be formed without them. A disk counts as full
-    /// once only its reserved space is left. The result is empty if the voters that have room and keep up
-    /// form a majority.
+    /// Returns the voters with full disks, or nothing if the voters that have room and keep up form a
+    /// majority. A disk counts as full once only its reserved space is left.
     pub(super) fn needed_full(
         &self,
         voters: &Roster,
@@ -214,11 +214,14 @@ impl Voters {
     }
 
     /// Returns the voters after the next change, or `None` if no change is due. Changing one voter at a time
-    /// ensures that the old and new majorities overlap. A new voter needs the events below `recent`.
+    /// ensures that the old and new majorities overlap.
+    ///
+    /// `recent_end` is where the log's events ended a short time ago. A replica must have the events below it
+    /// to become a voter.
     pub(super) fn change(
         &self,
         voters: &Roster,
-        recent: Sequence,
+        recent_end: Sequence,
         lease: Duration,
         now: Instant,
     ) -> Option<Roster> {
@@ -230,7 +233,8 @@ impl Voters {
         if !records_leader {
             return Some(voters.clone().with(&self.own, Some(self.instance)));
         }
-        let mut candidates = self.present(lease, now).filter(|ack| self.is_candidate(voters, ack, recent));
+        let mut candidates =
+            self.present(lease, now).filter(|ack| self.is_candidate(voters, ack, recent_end));
         candidates.find_map(|ack| self.admit(voters, ack, lease, now))
     }
 
@@ -240,7 +244,8 @@ impl Voters {
             // With one or two voters, no majority is required. So the other voter is removed after one lease,
             // and the leader continues alone.
             ..MIN_QUORUM_VOTERS => Some(lease),
-            // Lag never removes one of exactly three, because two would no longer require a majority.
+            // With exactly three voters, a lagging one stays. Removing it would leave two, and so end the
+            // requirement of a majority.
             MIN_QUORUM_VOTERS => None,
             _ => Some(lease * SURPLUS_LEASES),
         };
@@ -249,10 +254,10 @@ impl Voters {
         voters.names.iter().map(String::as_str).find(|&node| is_leaving(node) || lags(node))
     }
 
-    /// Whether the sender of `ack` has the events below `recent` in this term, isn't leaving, and isn't
+    /// Whether the sender of `ack` has the events below `recent_end` in this term, isn't leaving, and isn't
     /// recorded as a voter yet.
-    fn is_candidate(&self, voters: &Roster, ack: &Ack, recent: Sequence) -> bool {
-        let has_caught_up = ack.term == self.term && ack.next.is_some_and(|next| next >= recent);
+    fn is_candidate(&self, voters: &Roster, ack: &Ack, recent_end: Sequence) -> bool {
+        let has_caught_up = ack.term == self.term && ack.next.is_some_and(|next| next >= recent_end);
         has_caught_up && !ack.is_leaving && !voters.records(&ack.node, ack.instance)
     }
 
@@ -261,7 +266,8 @@ impl Voters {
     fn admit(&self, voters: &Roster, ack: &Ack, lease: Duration, now: Instant) -> Option<Roster> {
         let node = ack.node.as_str();
         let peer = &self.peers[node];
-        // The replica already votes by its name, but the roster has no `instance` for it yet. Record that.
+        // `is_candidate` has ruled out fully recorded voters. So if the replica already votes, the roster has
+        // only its name. Add its instance.
         if voters.has(node, ack.instance) {
             return Some(voters.clone().with(node, ack.instance));
         }
@@ -287,21 +293,21 @@ impl Voters {
         if voters.has_name(&peer.ack.node) {
             return Newcomer::SameName;
         }
-        // Look for a voter with the same disk under another name.
-        let Some(name) = voters.former_name(&peer.ack.node, peer.ack.instance) else {
+        // `twin` is the name of a voter that has the same disk as `peer`.
+        let Some(twin) = voters.former_name(&peer.ack.node, peer.ack.instance) else {
             return Newcomer::Unrelated;
         };
-        // If `peer` has been silent since that voter appeared, the two are one replica. It was renamed, it
-        // already votes under its new name, and `peer` is only its last ack under the old name.
-        let voter_came_later = self.peers.get(name).is_some_and(|voter| voter.appeared.at >= peer.heard);
-        if voter_came_later {
+        // If `peer` has been silent since `twin` appeared, `peer` was renamed to `twin`, and already votes
+        // under that name. `peer` is then only the last ack under the old name.
+        let twin_came_later = self.peers.get(twin).is_some_and(|voter| voter.appeared.at >= peer.heard);
+        if twin_came_later {
             return Newcomer::OldAck;
         }
-        // If the voter was heard after `peer` appeared, both run at once, so `peer` has a copy of the disk.
-        // Otherwise `peer` is that voter under a new name.
-        let voter_still_runs =
-            name == self.own || self.holder(voters, name).is_some_and(|voter| voter.heard > peer.appeared.at);
-        if voter_still_runs { Newcomer::Cloned } else { Newcomer::RenamedFrom(name) }
+        // If `twin` is this leader, or was heard after `peer` appeared, both run at once, so `peer` has a
+        // copy of the disk. Otherwise `twin` was renamed to `peer`.
+        let twin_still_runs =
+            twin == self.own || self.holder(voters, twin).is_some_and(|voter| voter.heard > peer.appeared.at);
+        if twin_still_runs { Newcomer::Cloned } else { Newcomer::RenamedFrom(twin) }
     }
 }
 

@@ -87,8 +87,9 @@ impl Replication {
         outside_runtime(|| self.runtime.block_on(call()))
     }
 
-    /// Returns the current status. A node that is blocked, usually by its disk, reports that as a problem and
-    /// names no leader, because another node may have taken over.
+    /// Returns the current status. If the node is blocked, usually by its disk, the leader that it last knew
+    /// may have been replaced. A status that names a leader is then changed to name none, and to report the
+    /// blockage as a problem.
     #[must_use]
     pub fn status(&self) -> Status {
         let status = self.status.borrow().clone();
@@ -180,8 +181,8 @@ impl Replication {
         if self.status.borrow().role == Role::Leader {
             return;
         }
-        // Send errors are harmless. If the queue is full, it already contains a promotion. If the thread has
-        // exited, the node can't lead.
+        // Send errors are harmless. Only `Promote` and `Resolve` can fill the queue, and both already ask the
+        // node to lead. If the thread has exited, the node can't lead.
         let _ = self.commands.try_send(Command::Promote(limit));
     }
 

@@ -60,7 +60,7 @@ pub(super) struct Shared {
     dropped: AtomicU64,
     outbox: AtomicUsize,
     /// For in-memory engines: the agent's most recent dead letters.
-    last_dead: Mutex<BTreeSet<Sequence>>,
+    recent_dead: Mutex<BTreeSet<Sequence>>,
     last_look: Mutex<Look>,
     baseline: Mutex<Baseline>,
 }
@@ -94,7 +94,7 @@ impl Shared {
             resumed: AtomicI64::new(0),
             dropped: AtomicU64::new(0),
             outbox: AtomicUsize::new(0),
-            last_dead: Mutex::default(),
+            recent_dead: Mutex::default(),
             last_look: Mutex::new(Look { message: -1, since: Instant::now() }),
             baseline: Mutex::new(Baseline { latencies: LatencyHistogram::default(), copied_at: started }),
         }
@@ -142,14 +142,13 @@ impl Shared {
     }
 
     /// Records a dead letter of an in-memory agent. Downstream agents ask `gave_up_on`, and skip the message.
-    /// `ring` is the number of slots in the ring.
-    pub(super) fn give_up(&self, message: Sequence, ring: usize) {
-        let mut last_dead = lock(&self.last_dead);
-        // Downstream agents are at most `ring` messages behind, so forget all older dead letters.
-        let oldest_needed = message - ring as Sequence;
-        *last_dead = last_dead.split_off(&oldest_needed);
-        last_dead.insert(message);
-        drop(last_dead);
+    pub(super) fn give_up(&self, message: Sequence, ring_slots: usize) {
+        let mut recent_dead = lock(&self.recent_dead);
+        // Downstream agents are at most `ring_slots` messages behind, so forget all older dead letters.
+        let oldest_needed = message - ring_slots as Sequence;
+        *recent_dead = recent_dead.split_off(&oldest_needed);
+        recent_dead.insert(message);
+        drop(recent_dead);
         self.progress.count_dead();
     }
 
@@ -158,7 +157,7 @@ impl Shared {
     #[inline]
     pub(super) fn gave_up_on(&self, message: Sequence) -> bool {
         // Checking the count first spares an agent without dead letters the lock.
-        self.progress.dead() > 0 && lock(&self.last_dead).contains(&message)
+        self.progress.dead() > 0 && lock(&self.recent_dead).contains(&message)
     }
 
     /// Blocks a paused in-memory agent until [`resume`](Self::resume) ends the pause, or until the agent is
@@ -185,7 +184,7 @@ impl Shared {
     /// Completes a status from `progress` with the fields that only `Shared` knows.
     fn complete(&self, status: Status) -> Status {
         // `status.busy_for` is the time spent on the whole batch so far. Narrow it down to the current
-        // message. Its time is only an estimate, and can't exceed the batch's.
+        // message. `time_of_message` may overestimate, so cap it at the batch's time.
         let busy_for = status.busy_for.map(|batch_time| self.time_of_message(status.message).min(batch_time));
         Status {
             busy_for,
@@ -202,8 +201,10 @@ impl Shared {
     fn time_of_message(&self, message: Option<Sequence>) -> Duration {
         let mut last_look = lock(&self.last_look);
         if message == Some(last_look.message) {
+            // An earlier check saw the same message, so the agent has been at it at least since then.
             return last_look.since.elapsed();
         }
+        // -1 stands for no message. A check without a message never takes the branch above.
         let this_look = Look { message: message.unwrap_or(-1), since: Instant::now() };
         let earlier_look = std::mem::replace(&mut *last_look, this_look);
         // This check is the first to see the message. The agent began it after `earlier_look`, so the time

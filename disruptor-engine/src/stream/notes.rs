@@ -67,9 +67,10 @@ impl NoteWatch {
     /// `saved`.
     pub fn confirm(&self, count: u64) {
         // Relaxed: the number guards no other data, and `notify` orders it before the waiter's next check.
-        if self.0.notes.replicated.fetch_max(count, Ordering::Relaxed) < count {
-            // The leader saves the first event to keep in a note too. If that note is among these saves,
-            // retention may now remove the earlier events.
+        let confirmed_before = self.0.notes.replicated.fetch_max(count, Ordering::Relaxed);
+        if confirmed_before < count {
+            // Retention waits for a note too, in which the leader names the first event to keep. If that note
+            // is among these saves, retention may now remove the earlier events.
             self.0.confirm_retention(count);
             self.0.notes.changed.notify(usize::MAX);
         }
@@ -132,9 +133,9 @@ impl Stream {
         if let Some((_, value)) = note.load_snapshot()? {
             return Ok(Some(value));
         }
-        // The note has no file: either it was never written, or its file was lost. On a stream that was
-        // opened as a replica, fail in the second case. The replica can get the note back from the others,
-        // and must not act as if there had been none.
+        // The note has no file: either it was never written, or its file was lost. A replica fails if the
+        // file was lost. It can get the note back from the others, and must not act as if there had been
+        // none. `options.is_standby` says how the stream was opened, so it stays true while a replica leads.
         if self.core().options.is_standby {
             files::check_not_lost(&note.snapshot_path())?;
         }

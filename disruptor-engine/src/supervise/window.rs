@@ -6,7 +6,7 @@
 //! past the finished events at the front, so it never passes an unfinished event.
 //!
 //! Events aren't handled in batches here. `self.batch` is still set, because a failure rewinds the consumer
-//! to the event at which it begins.
+//! to that batch's first event.
 
 use std::ops::Range;
 use std::time::Instant;
@@ -101,12 +101,13 @@ impl<T: Task> Supervisor<T> {
         match self.consumer.read_next(&self.named) {
             Ok(found) => Ok(found),
             // Retention has removed the events below `first`. Skipping them moves the position, so it is
-            // allowed only once the window is empty. Until then, the next arm applies: `wait` turns an error
-            // into a failure that is retried without limit.
+            // allowed only once the window is empty.
             Err(ConsumeError::Gone { first, .. }) if self.window.is_empty() => {
                 self.expire(first)?;
                 Ok(None)
             }
+            // `wait` doesn't block. It makes a failure that is retried without limit. So `Gone` is retried
+            // too, until the window is empty.
             Err(error) => Err(wait(error)),
         }
     }
@@ -123,6 +124,7 @@ impl<T: Task> Supervisor<T> {
             Found::Rejected => Slot::Rejected,
             Found::Dead => Slot::Dead,
             Found::Event => match self.take(sequence, is_replay)? {
+                // The task has only accepted the event. A later report says how it has ended.
                 Taken::Passed => Slot::Unfinished,
                 Taken::Skipped => Slot::Skipped,
                 Taken::Filtered => Slot::Filtered,
@@ -149,6 +151,7 @@ impl<T: Task> Supervisor<T> {
             match report {
                 Report::Handled(sequence) => self.set_slot(sequence, Slot::Passed),
                 Report::Dead(sequence, reason) => {
+                    // `refuse` writes the dead letter.
                     self.refuse(sequence, Outcome::Dead(reason.clone()))?;
                     self.progress.count_error(reason);
                     self.set_slot(sequence, Slot::Dead);
@@ -167,14 +170,13 @@ impl<T: Task> Supervisor<T> {
     /// Moves the position past the finished events at the front.
     fn pass_finished(&mut self) {
         let Mark { mut position, mut counts } = self.handled;
-        // The task's status reports this number as `withheld`.
+        // How many of these events the task itself has withheld. Its status reports them as `withheld`.
         let mut filtered_or_rejected = 0;
         while let Some(slot) = self.window.slots.front() {
             match slot {
                 Slot::Unfinished => break,
                 Slot::Passed => counts.passed += 1,
-                // The event wasn't meant for the task. The stored counts include it among the filtered
-                // events, but the task itself hasn't withheld it.
+                // The event wasn't meant for the task. It counts as filtered, but not as withheld.
                 Slot::Skipped => counts.filtered += 1,
                 Slot::Filtered => {
                     counts.filtered += 1;

@@ -30,7 +30,7 @@ impl ServiceHost {
         // A log is unconverted while it is still local, although the configuration says that it is
         // replicated. The service then refuses calls, but its status doesn't show that.
         let unconverted = "the service accepts no calls until its local log is replicated; see the alerts";
-        match outage(status) {
+        match outage_shown_by(status) {
             None if self.replica.is_unconverted() => Some(unconverted.to_owned()),
             reason => reason,
         }
@@ -252,6 +252,7 @@ impl<'a> StageFigures<'a> {
             lag: self.committed() - position,
             waiting: self.upstream_position(&after, earlier).saturating_sub(position),
             handled: self.handled(position),
+            // The ring counts an event as skipped if the handler has failed on it.
             failed: self.snapshot_of(name).map_or(0, |it| it.counters.skipped),
             handler_time: handler.map(|it| it.time.as_secs_f64()),
             last_error: failure.map(|failure| failure.reason.clone()),
@@ -330,7 +331,7 @@ fn describe_warning(Warning { stage, reason, count, .. }: &Warning) -> ServiceWa
 }
 
 /// Returns why a service with this status answers no requests, or `None` if the status shows no such reason.
-fn outage(status: &ServiceStatus) -> Option<String> {
+fn outage_shown_by(status: &ServiceStatus) -> Option<String> {
     if let Some(failure) = &status.failure {
         return Some(failure.reason.clone());
     }

@@ -98,15 +98,15 @@ impl Replayer {
         &self,
         target: &Target<'_, D>,
     ) -> Result<Vec<FrozenState>, Unreplayed> {
-        // `guard.save` runs the replay, catches its panic, and lets the server trace a crash to it. The guard
-        // names no stage, because a replay runs all of them. Once replays have crashed the process too often,
-        // the guard refuses further ones. The live stages then clone their states, so that the next crash is
-        // traced to a stage.
+        // The guard catches the replay's panic, and lets the server trace a crash of the process to the
+        // replay. It names no stage, because a replay runs all of them.
         let no_stage = "";
         let guard = target.shared.signals.guard(no_stage);
+        // `guard.save` stores nothing. It runs the closure as code that saves a state.
         let guarded_replay = || match guard.save(|| self.replay(target)) {
             Ok(replayed) => replayed,
-            // The guard has refused the replay, or has caught its panic.
+            // The replay has panicked, or the guard has refused it because replays have crashed the process
+            // too often. The live stages then clone their states, so that a crash is traced to a stage.
             Err(reason) => Err(Unreplayed::Failed(reason)),
         };
         run_on_large_stack(format!("{}/replay", D::NAME), guarded_replay)

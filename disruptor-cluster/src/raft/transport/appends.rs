@@ -78,8 +78,8 @@ impl NetStreamAppend<Types> for Client {
                 link: self.link().map_err(unreachable)?,
                 input,
                 flights: VecDeque::new(),
-                bytes: 0,
-                heard: Instant::now(),
+                bytes_in_flight: 0,
+                oldest_since: Instant::now(),
                 encoding: None,
                 held: None,
                 announced: None,
@@ -122,9 +122,9 @@ struct Appends<'a, S> {
     link: Arc<Link>,
     input: futures_util::stream::Fuse<S>,
     flights: VecDeque<Flight>,
-    bytes: usize,
+    bytes_in_flight: usize,
     /// When the oldest flight became the oldest. Its timeout counts from then.
-    heard: Instant,
+    oldest_since: Instant,
     /// The job that encodes and queues a large request. No later request may be sent before it has ended.
     encoding: Option<BoxFuture<'static, ()>>,
     held: Option<Held>,
@@ -159,6 +159,7 @@ impl<S> Appends<'_, S> {
         let bytes: usize = request.entries.iter().map(content_bytes).sum();
         let delay = commit_delay(&request);
         let now = Instant::now();
+        // This request goes out in any case. The pause holds back only later ones.
         self.pause_if_trailing(&request, bytes, now + delay);
         let committed = self.announce_commit(&request, now, delay);
         let previous = request.prev_log_id.map(Into::into);
@@ -171,11 +172,11 @@ impl<S> Appends<'_, S> {
             if bytes < LARGE_BYTES { self.client.send(&self.link, append) } else { self.send_in_job(append) };
         if self.flights.is_empty() {
             // This request is now the oldest in flight, so its timeout starts.
-            self.heard = now;
+            self.oldest_since = now;
         }
         // `settle` compares a conflict with `acknowledged`, to detect a follower that has lost entries.
         self.flights.push_back(Flight { reply, vote, acknowledged: self.client.acknowledged(vote), bytes });
-        self.bytes += bytes;
+        self.bytes_in_flight += bytes;
         // This request replaces any request without entries that was held back.
         self.held = None;
     }
@@ -193,7 +194,7 @@ impl<S> Appends<'_, S> {
 
     /// Polls the job that encodes a large request, and returns true if it has ended or there is none.
     /// Otherwise the job's end wakes this task.
-    fn has_encoded(&mut self, context: &mut Context<'_>) -> bool {
+    fn poll_encoding_done(&mut self, context: &mut Context<'_>) -> bool {
         self.encoding.take_if(|job| job.poll_unpin(context).is_ready());
         self.encoding.is_none()
     }
@@ -232,7 +233,7 @@ impl<S> Appends<'_, S> {
         unreachable(error).into()
     }
 
-    fn trails_until(&self) -> Option<Instant> {
+    fn paused_until(&self) -> Option<Instant> {
         self.trailing.as_ref()?.until
     }
 
@@ -240,9 +241,13 @@ impl<S> Appends<'_, S> {
     /// refusal by the follower, and the outer error is a failure of the request.
     fn settle(&mut self, reply: io::Result<Reply>) -> io::Result<AppendResult<Types>> {
         let Flight { vote, acknowledged, bytes, .. } = self.flights.pop_front().expect("it has replied");
-        self.bytes -= bytes;
-        self.heard = Instant::now();
-        assert!(self.bytes == 0 || !self.flights.is_empty(), "only appends in flight count as bytes");
+        self.bytes_in_flight -= bytes;
+        // The next request, if there is one, is now the oldest in flight, so its timeout starts.
+        self.oldest_since = Instant::now();
+        assert!(
+            self.bytes_in_flight == 0 || !self.flights.is_empty(),
+            "only appends in flight count as bytes"
+        );
         // `check` fails, and makes this replica reopen, if the reply says that a newer Raft log has replaced
         // this replica's.
         match self.client.check(reply?)? {
@@ -251,9 +256,10 @@ impl<S> Appends<'_, S> {
                 self.decide_trailing(last);
                 Ok(Ok(last.map(Into::into)))
             }
-            // The follower has lost entries that it had acknowledged, and is told to take a new id. openraft
-            // must not see this conflict: it would panic, or rely on a replica that forgets.
+            // The follower has lost entries that it had acknowledged. openraft must not see this conflict: it
+            // would panic, or rely on a replica that forgets.
             Reply::Conflict(id) if id.index < acknowledged => {
+                // Tell the follower to reopen with a new id, and don't wait for its reply.
                 drop(self.client.send(&self.link, Protocol::Forgot));
                 Err(io::Error::other("the follower has lost entries that it had acknowledged"))
             }
@@ -280,23 +286,24 @@ impl<S> Appends<'_, S> {
         }
     }
 
-    /// Sends the requests that openraft has ready, unless the follower trails, too much is in flight, or a
-    /// large request is being encoded.
-    fn take_requests(&mut self, context: &mut Context<'_>)
+    /// Sends the requests that openraft has ready, unless a large request is being encoded, the follower
+    /// trails and is paused, or too much is in flight.
+    fn send_ready_requests(&mut self, context: &mut Context<'_>)
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + Unpin,
     {
-        while self.has_encoded(context)
-            && self.trails_until().is_none()
+        while self.poll_encoding_done(context)
+            && self.paused_until().is_none()
             && self.flights.len() < MAX_IN_FLIGHT_APPENDS
-            && self.bytes < MAX_IN_FLIGHT_BYTES
+            && self.bytes_in_flight < MAX_IN_FLIGHT_BYTES
             && let Poll::Ready(Some(request)) = self.input.poll_next_unpin(context)
         {
-            // A request without entries only announces a commit. Hold it back briefly, since one with entries
-            // may replace it. If it replaces a held request, it keeps that one's due time, so that a series
-            // of such requests can't delay the announcement forever.
+            // A request without entries only announces a commit. Hold it back briefly, in case a request with
+            // entries follows and replaces it.
             if request.entries.is_empty() {
                 let due = match self.held.take() {
+                    // Keep the earlier due time, so that a series of requests without entries can't delay the
+                    // announcement forever.
                     Some(replaced) => replaced.due,
                     None => Instant::now() + COMMIT_DELAY,
                 };
@@ -312,7 +319,7 @@ impl<S> Appends<'_, S> {
         let oldest = self.flights.front()?;
         // Allow a microsecond for each byte.
         let transfer_time = Duration::from_micros(oldest.bytes as u64);
-        Some(self.heard + APPEND_TIMEOUT + transfer_time)
+        Some(self.oldest_since + APPEND_TIMEOUT + transfer_time)
     }
 
     /// Polls the reply to the oldest request in flight. Stays pending if there is no such request.
@@ -328,7 +335,7 @@ impl<S> Appends<'_, S> {
     #[inline]
     fn next_due(&self) -> Option<Instant> {
         let held_until = self.held.as_ref().map(|held| held.due);
-        [self.reply_deadline(), held_until, self.trails_until()].into_iter().flatten().min()
+        [self.reply_deadline(), held_until, self.paused_until()].into_iter().flatten().min()
     }
 
     /// Does whatever is due at `now`. Fails if the oldest request in flight has timed out.
@@ -339,7 +346,7 @@ impl<S> Appends<'_, S> {
         if let Some(trailing) = &mut self.trailing
             && trailing.until.is_some_and(|until| until <= now)
         {
-            // The follower's pause is over, so `take_requests` takes requests again.
+            // The follower's pause is over, so `send_ready_requests` takes requests again.
             trailing.until = None;
         }
         if let Some(held) = self.held.take_if(|held| held.due <= now) {
@@ -372,8 +379,7 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> Stream for Appends<'
             return Poll::Ready(None);
         }
         loop {
-            // This also sends the requests that it takes from openraft.
-            this.take_requests(context);
+            this.send_ready_requests(context);
             if let Poll::Ready(reply) = this.poll_oldest_reply(context) {
                 let appended = this.settle(reply).map_err(|error| this.fail(error));
                 return Poll::Ready(Some(appended));

@@ -86,7 +86,7 @@ impl Publisher {
     }
 
     /// Ends a call: frees a large buffer if the stream has a memory budget, and passes `result` through.
-    fn shrink<T>(&mut self, result: T) -> T {
+    fn end_call<T>(&mut self, result: T) -> T {
         // This mostly matters after a failure, because a successful call moves a large buffer into the queue.
         if self.stored.capacity() > FULL_BATCH_BYTES && self.memory().is_limited() {
             self.stored = Vec::new();
@@ -200,7 +200,7 @@ impl Publisher {
         let waits = true;
         let check = None;
         let result = self.send_all(messages, waits, previous, check);
-        self.shrink(result)
+        self.end_call(result)
     }
 
     /// Publishes events as [`publish_batch`](Self::publish_batch) does if the queue has enough free slots,
@@ -232,7 +232,7 @@ impl Publisher {
     ) -> Result<Receipt, PublishError> {
         let (previous, check) = (None, None);
         let result = self.send_once(key, messages, previous, check);
-        self.shrink(result)
+        self.end_call(result)
     }
 
     /// Like [`try_publish_batch`](Self::try_publish_batch), or with a `key` like
@@ -252,7 +252,7 @@ impl Publisher {
             Some(key) => self.send_once(key, messages, previous, check),
             None => self.send_all(messages, waits, previous, check),
         };
-        self.shrink(result)
+        self.end_call(result)
     }
 
     /// Returns the receipt of the last event that anyone has published.
@@ -363,11 +363,10 @@ impl Publisher {
         if messages.len() > most {
             return Err(PublishError::TooManyEvents { events: messages.len(), most });
         }
-        // Look up the last committed event that the condition is about. Sending completes the check, against
-        // the uncommitted events.
+        // The check has two parts. `begin` looks up the last committed event that the condition is about.
+        // `send_once` or `send_all` then checks the uncommitted events.
         let check = Check::begin(&core, &mut self.inlet, condition)?;
-        // Messages without a key get the condition's key. That is an event's key, unlike the idempotency
-        // `key`.
+        // Messages without an event key get the condition's. The idempotency `key` is unrelated to these.
         let messages = messages.iter().map(|it| Message { key: it.key.or(condition.key), ..*it });
         let previous = None;
         let waits = false;
@@ -375,7 +374,7 @@ impl Publisher {
             Some(key) => self.send_once(key, messages, previous, Some(check)),
             None => self.send_all(messages, waits, previous, Some(check)),
         };
-        self.shrink(result)
+        self.end_call(result)
     }
 
     /// Checks whether [`try_publish_once`](Self::try_publish_once) would accept the key, without publishing
@@ -418,6 +417,6 @@ impl Publisher {
     ) -> Result<Receipt, PublishError> {
         let (previous, check) = (None, None);
         let result = self.send_all(messages, waits, previous, check);
-        self.shrink(result)
+        self.end_call(result)
     }
 }

@@ -93,8 +93,8 @@ pub(super) async fn decode(
 ) -> Result<Events, ApiError> {
     let body_memory = memory.bytes();
     let mut extra_memory = UNRESERVED_BYTES;
-    // The first attempt reserves nothing. Each further one first reserves a higher limit, until the events
-    // fit.
+    // The first attempt may use `UNRESERVED_BYTES` without reserving them. While the events don't fit, raise
+    // the limit, reserve it, and decode again.
     let events = loop {
         match decode_within(&body, layout, extra_memory) {
             Ok(events) => break events,
@@ -105,8 +105,8 @@ pub(super) async fn decode(
         extra_memory = raise_limit(extra_memory, body.len(), available).ok_or_else(|| memory.too_large())?;
         memory.reserve(body_memory + extra_memory).await?;
     };
-    // Replace the reserved limit with what the events really add to the body. That counts `COPIES` times,
-    // because the events are in memory a second time once they are encoded for the journal.
+    // Now count what the events really add to the body, instead of the limit. The added bytes count `COPIES`
+    // times, because the events are in memory a second time once they are encoded for the journal.
     let added_bytes = events.held_bytes().saturating_sub(body.len());
     memory.charge(body_memory + COPIES * added_bytes);
     Ok(events)

@@ -67,8 +67,8 @@ pub(super) async fn committed(
         let waited = tokio::time::timeout(REPLICATION_TIMEOUT, receipt.committed()).await;
         waited.unwrap_or(Err(CommitError::Timeout))
     } else {
-        // This needs no timeout, because it returns `Timeout` itself if the journal has failed and can't be
-        // opened again.
+        // A local commit needs no timer. `committed_unless_broken` returns `Timeout` by itself if the journal
+        // has failed and can't be opened again.
         receipt.committed_unless_broken().await
     };
     result.map_err(|error| {

@@ -228,8 +228,8 @@ impl Schedule {
             return true;
         }
         // This event has failed before, so the target may be refusing only this event. Assume an outage only
-        // if other events are failing too, and the stage is still probing: no request has succeeded since the
-        // pause.
+        // if other events are failing too, and the stage is still probing. `record` ends the probing at the
+        // first success, or the first failure that blames its event.
         let are_others_failing = self.failing.len() > 1;
         self.is_probing && are_others_failing
     }

@@ -130,9 +130,10 @@ impl<R> Inner<R> {
         let messages = (entries.iter().zip(&encoded))
             .map(|(entry, (kind, payload))| message(payload, entry.caller()).kind(kind.unwrap_or_default()));
         let published = self.log.as_mut().ok_or(CallError::Closed)?.try_publish_batch(messages);
+        // `note_room` records whether the log was full, and passes the result on.
         let receipt = self.note_room(published)?;
-        // These entries can change a state, and so cancel scheduled calls. `append_scheduled` checks
-        // `last_change` for that.
+        // Handling these entries may cancel a scheduled call. So `append_scheduled` must know of them, which
+        // it does through `last_change`.
         self.last_change = Some(receipt.clone());
         Ok(receipt)
     }
@@ -162,8 +163,9 @@ impl<R> Inner<R> {
         }
     }
 
-    /// Removes one receipt whose entry a disk failure has lost, so that each loss is reported only once.
-    /// Returns whether there was one.
+    /// Returns whether a disk failure has lost the entry of the last call (`last`), or the entry for which
+    /// the last new connection has waited (`fence`). Removes the first such receipt, so that each loss is
+    /// reported only once.
     fn take_lost_receipt(&mut self) -> bool {
         if let Some(lost_call) = self.last.take_if(|last| last.is_lost()) {
             // `changes_end` needs the sequence after the last call that the log has kept, and normally gets
@@ -171,7 +173,6 @@ impl<R> Inner<R> {
             self.end_before_loss = kept_end(&lost_call);
             return true;
         }
-        // A new connection waits for an entry too. `fence` is the receipt of the latest such entry.
         let lost_for_connection = self.fence.take_if(|fence| fence.is_lost());
         lost_for_connection.is_some()
     }
@@ -242,7 +243,7 @@ impl<R> Gate<R> {
         inner.last_change = None;
         inner.end_before_loss = 0;
         inner.log = Some(log.publisher());
-        // `ring_size` is how many events the log's queue holds. The log may get that far ahead of the stages.
+        // Limit the calls that are published but not yet processed to the capacity of the log's queue.
         inner.max_in_flight = log.ring_size();
     }
 
