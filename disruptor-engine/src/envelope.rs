@@ -291,10 +291,9 @@ impl<'a> Event<'a> {
         let (head, rest) = stored.split_at_checked(PLAIN_BYTES)?;
         let (format_version, flags) = (head[0], head[1]);
         let payload = match (format_version, flags) {
-            // Two shortcuts that avoid parsing: an event without optional fields, and one whose only field is
-            // the payload's version. `VERSION` is the envelope's format, and `EVENT_VERSION` is that field's
-            // flag.
+            // The first two arms are shortcuts that avoid parsing. Here, the event has no optional field.
             (VERSION, 0) | (VERSION, JSON) => rest,
+            // The only field is the payload's version, which isn't the format's `VERSION`. Skip its 4 bytes.
             (VERSION, EVENT_VERSION) => rest.get(size_of::<u32>()..)?,
             _ => Fields(stored).message()?.payload,
         };
@@ -393,14 +392,14 @@ impl<'a> Event<'a> {
         self.message_with(EVENT_VERSION)?.version
     }
 
-    /// Returns the version, if the event has no other field. This is faster than [`version`](Self::version).
+    /// Returns the version, if that is the event's only flag. So an event with another field gives `None`,
+    /// and so does one that is marked as JSON. This is faster than [`version`](Self::version).
     #[doc(hidden)]
     #[must_use]
     #[inline]
     pub fn only_version(&self) -> Option<u32> {
         let first_field = self.stored[PLAIN_BYTES..].first_chunk()?;
         let flags = self.stored[1];
-        // The flag `JSON` gives `None` too, although it has no field.
         if flags != EVENT_VERSION {
             return None;
         }

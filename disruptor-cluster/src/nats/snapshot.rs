@@ -84,10 +84,10 @@ impl Snapshot {
         };
         // The page begins at letter 0, so its length is the number of the next letter.
         let next_letter = has_more.then_some(stored.len() as Sequence);
-        // `is_ranked` says that a majority has accepted the term, and that this replica has all the events
-        // that the term's leader had when it was elected.
         let term_snapshot = TermSnapshot {
             term: checkpoint.term.clone().expect("this node leads"),
+            // `is_ranked` means that a majority has accepted the term. It also requires the events that the
+            // term's leader had when it was elected, but this node is that leader.
             is_established: checkpoint.is_ranked(),
             checksum: checkpoint.checksum,
             end: source.limit(),
@@ -112,7 +112,9 @@ impl Snapshot {
             is_interrupted: checkpoint.is_interrupted,
             progress: source.all_progress(checkpoint.next).into_iter().map(Into::into).collect(),
             states: states.map(|state| (state.consumer, state.next, state.bytes)).collect(),
+            // Only the timers whose events retention has removed. The replica finds the others in the events.
             timers: source.old_timers()?,
+            // These two fields are skipped when encoding. `take` sends them as separate values.
             term: None,
             next_letter: None,
         })
@@ -131,7 +133,8 @@ impl Snapshot {
         let Ok((mut term_snapshot, rest)) = postcard::take_from_bytes::<TermSnapshot>(rest) else {
             return Some(snapshot);
         };
-        // If the leader hasn't sent these two values, both are `None`.
+        // The leader may have sent neither of the last two values, or only `next_letter`. A missing value
+        // becomes `None`.
         let (next_letter, whole_term) =
             rpc::decode_both::<Option<Sequence>, String>(rest).unwrap_or_default();
         if let Some(json) = whole_term {

@@ -41,13 +41,13 @@ impl Backlog {
         self.add_removals(source);
         // The states are read before the positions, so that no state in the log is ahead of its position.
         let states = source.new_states()?;
-        // The arguments set no limit on the positions or their size. A position can't be cut back to the
-        // events that are in the log, because a consumer's counts are valid only for its exact position.
-        // Instead, `take` holds a position back until the log has its events.
+        // Read all new progress, even past the events that the log has so far. A consumer's counts are valid
+        // only for its exact position, so a position can't be lowered to the log's end. Instead, `take`
+        // delays the position until the log has its events.
         let progress = source.progress(Sequence::MAX, usize::MAX);
-        // The dead letters are read after the positions, and queued before them, so that no position in the
-        // log passes an event whose dead letter isn't there yet. A later leader won't handle that event
-        // again, so its dead letter would be lost.
+        // Read the dead letters after the positions, but queue them first. Otherwise a position could reach
+        // the log before the dead letter of an event that it has passed. A new leader wouldn't handle that
+        // event again, so the dead letter would be lost.
         self.begin_letters(source, size)?;
         self.add_consumers(progress, states, size, keep);
         Ok(())
@@ -61,10 +61,12 @@ impl Backlog {
         }
     }
 
-    /// Queues the first page of new dead letters. If more remain, later updates wait in `after_letters`.
+    /// Queues the first page of new dead letters. If more remain, later updates wait in `after_letters`, and
+    /// `refill` queues the other pages.
     fn begin_letters(&mut self, source: &Source, size: usize) -> Result<(), Error> {
-        // While earlier dead letters remain, `refill` reads the new ones too.
-        if self.after_letters.is_some() {
+        let has_unread_letters = self.after_letters.is_some();
+        if has_unread_letters {
+            // `refill` is still reading earlier pages, and will go on to the new dead letters.
             return Ok(());
         }
         let has_more_letters = self.add_letters(source, size)?;
@@ -142,8 +144,9 @@ impl Backlog {
 
     /// Queues the states that may be sent, in chunks of at most `size` bytes.
     fn add_states(&mut self, states: Vec<SavedState>, size: usize, max_state_bytes: u64) {
-        // `may_send` lets some states exceed `max_state_bytes`, such as a group's. Each of their chunks must
-        // still stay within that limit, because the log rejects a record that is larger than its retention.
+        // The log rejects a record that is larger than its retention. So limit each chunk to
+        // `max_state_bytes`, which is a quarter of the retention. This matters for the states that `may_send`
+        // accepts whatever their size, such as a group's.
         let max_chunk_bytes = usize::try_from(max_state_bytes).unwrap_or(size).max(1);
         let chunk_bytes = size.min(max_chunk_bytes);
         for state in states.into_iter().filter(|state| may_send(state, max_state_bytes)) {

@@ -137,10 +137,9 @@ impl Document {
     /// Converts a deserialization error into a problem with its file, line and column.
     fn problem_of(&self, mut fault: read::Fault) -> api::Problem {
         let own_range = fault.take_range();
-        // `absent` lists the unsupported keys that have a hint of their own. `self.place` adds the file, line
-        // and column of the value that the problem's JSON pointer names.
-        let mut problem = self.place(fault.into_problem(self.absent));
-        // If the error has its own byte range in the text, show it there instead.
+        // `absent` lists the unsupported keys that have a hint of their own.
+        let mut problem = self.with_location(fault.into_problem(self.absent));
+        // That location comes from the problem's JSON pointer. The error's own byte range takes precedence.
         if let Some(range) = own_range {
             let (line, column) = place(&self.text, range.start);
             problem.line = Some(line);
@@ -153,18 +152,18 @@ impl Document {
     /// validation finds after [`get`](Self::get).
     #[must_use]
     pub fn locate(&self, problem: Problem) -> Problem {
-        // `place` works on the API's problem type, so convert to that type and back.
-        self.place(problem.into()).into()
+        // `with_location` works on the API's problem type, so convert to that type and back.
+        self.with_location(problem.into()).into()
     }
 
     /// Like [`locate`](Self::locate), for problems with codes.
     #[must_use]
     pub fn place_all(&self, problems: Vec<api::Problem>) -> Vec<api::Problem> {
-        problems.into_iter().map(|problem| self.place(problem)).collect()
+        problems.into_iter().map(|problem| self.with_location(problem)).collect()
     }
 
     /// Adds the file, line and column of the value at the problem's pointer.
-    fn place(&self, problem: api::Problem) -> api::Problem {
+    fn with_location(&self, problem: api::Problem) -> api::Problem {
         let (line, column) = place(&self.text, self.offset_in_text(&problem));
         // `build!` stands in for a struct expression, which a `non_exhaustive` type doesn't allow here.
         api::build!(api::Problem {

@@ -12,13 +12,15 @@ use crate::util::lock;
 
 impl Cluster {
     /// Makes this server the leader of a pipeline, and prevents the balancer from moving the leadership away
-    /// again. Returns `None` if the pipeline isn't replicated, or if this server is stopping.
+    /// again. Fails if this server doesn't lead after `limit`. Returns `None` if the pipeline isn't
+    /// replicated, or if this server is stopping.
     pub(crate) fn promote(&self, name: &str, limit: Duration) -> Option<Result<(), Error>> {
         if self.ensure_running().is_err() {
             return None;
         }
         self.begin_promotion(name)?;
-        // Tell the other servers that the balancer may no longer move this leadership.
+        // `register` gossips each replica's role, and whether the balancer may move its leadership. So the
+        // other servers learn of the mark that `begin_promotion` has just set.
         self.register();
         let result = self.ask_until_leader(name, limit)?;
         self.end_promotion(name)?;
@@ -79,11 +81,12 @@ impl Cluster {
         limit: Duration,
     ) -> Result<(), Error> {
         let mut status = self.status(name).unwrap_or_default();
-        // The error gives `status.problem` as the reason why this server doesn't lead. If the replication has
-        // no problem, the reason may be that the pipeline's service isn't ready.
+        // `promoted` below decides by the role alone. It uses `status.problem` only to explain why this
+        // server doesn't lead. If the replication has no problem, an unready service may be the reason.
         if status.problem.is_none()
             && let Some(service) = service
         {
+            // Ask as a standby, because the reason is shown only if this server doesn't lead.
             let leads = false;
             status.problem = service.readiness(leads).reason();
         }

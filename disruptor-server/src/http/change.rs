@@ -83,8 +83,9 @@ fn change_definition(
 ) -> Result<PipelineDetails, ApiError> {
     if let Some(cluster) = &app.cluster {
         // Apply any change to this pipeline that this server has missed, so that the request isn't checked
-        // against an outdated definition. The text names the action in an error message.
-        cluster.catch_up(pipeline, "change the pipeline")?;
+        // against an outdated definition.
+        let action_in_errors = "change the pipeline";
+        cluster.catch_up(pipeline, action_in_errors)?;
     }
     // Keep other edits out, from the check of the revision until the definition is replaced.
     let _one_at_a_time = lock(&app.editing);
@@ -96,8 +97,8 @@ fn change_definition(
     check_same_name(&definition, pipeline)?;
 
     let previous = find(app, pipeline)?.pipeline.spec().clone();
-    // This fails if someone else has recreated the pipeline since `original`, or has changed it to a
-    // definition other than this one. The stages have `STOP_TIMEOUT` to finish their current events.
+    // With an `original`, `change` fails if the pipeline has since been recreated, or changed to anything but
+    // `definition`. The stages have `STOP_TIMEOUT` to finish their current events.
     let hosted = app.pipelines.change(definition, original.as_ref(), STOP_TIMEOUT)?;
     let is_changed = *hosted.pipeline.spec() != previous;
     Ok(build!(PipelineDetails { changed: Some(is_changed), ..details_after_change(&hosted) }))

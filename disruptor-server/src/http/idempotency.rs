@@ -27,7 +27,7 @@ pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<Option<&str>, ApiEr
 /// key is empty or too long, has anything but visible ASCII characters, or has a reserved prefix.
 pub(super) fn check_key(key: &str) -> Result<&str, ApiError> {
     // The IETF draft for `Idempotency-Key` puts the key in quotes, but most clients omit them. Accept both
-    // forms.
+    // forms. An empty pair of quotes isn't stripped, so it counts as a key of two characters.
     let quoted = key.strip_prefix('"').and_then(|key| key.strip_suffix('"'));
     let key = quoted.filter(|key| !key.is_empty()).unwrap_or(key);
     if !(1..=MAX_KEY_BYTES).contains(&key.len()) || !key.bytes().all(|byte| byte.is_ascii_graphic()) {

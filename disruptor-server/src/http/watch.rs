@@ -52,6 +52,7 @@ pub(super) async fn overview(
     Query(overrides): Query<AlertOverrides>,
     access: Access,
 ) -> Result<Response, ApiError> {
+    // A starting server lists only some of its pipelines, so wait until it has tried to open them all.
     app.pipelines.opened().await;
     // A server without tokens checks no access, so the caller has no role to show.
     let role = if app.settings().tokens.is_empty() { None } else { Some(access.role().to_string()) };

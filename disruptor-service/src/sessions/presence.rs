@@ -110,6 +110,7 @@ impl Sessions {
         };
         let record = &self.records[&session];
         // For an open session, `Unknown` means that this replica doesn't lead, so it can't attach a client.
+        // `Verdict::Closing` serves for that case too: it means that the client must ask again.
         if matches!(record.presence, Presence::Closing(_) | Presence::Unknown) {
             return Verdict::Closing;
         }
@@ -159,7 +160,7 @@ impl Sessions {
         let Some(leader) = &self.leader else { return };
         let deadlines = leader.deadlines.clone();
         for (deadline, session) in deadlines {
-            // Closing sessions are in `deadlines` too, with the deadline 0. They stay due at once.
+            // A session that is closing is in `deadlines` too, with the deadline 0. Don't postpone that one.
             let is_in_grace_period = self.records[&session].presence == Presence::Absent(deadline);
             if is_in_grace_period {
                 self.set_presence(session, Presence::Absent(deadline.saturating_add_signed(nanos)));
@@ -235,11 +236,11 @@ impl Sessions {
     fn condemn_largest(&mut self) {
         let mut by_size: Vec<_> = self.records.iter().map(|(id, record)| (record.bytes, *id)).collect();
         by_size.sort_unstable();
-        let mut left_bytes = self.bytes;
-        while left_bytes > MAX_TOTAL_BYTES / 10 * 9
+        let mut remaining_bytes = self.bytes;
+        while remaining_bytes > MAX_TOTAL_BYTES / 10 * 9
             && let Some((bytes, session)) = by_size.pop()
         {
-            left_bytes -= bytes;
+            remaining_bytes -= bytes;
             self.condemn(session, CloseReason::Overflow);
         }
     }

@@ -159,7 +159,8 @@ impl Node {
             Ok(()) => self.problem = None,
             Err(error) => self.note_failed_attempt(error),
         }
-        // Only an attempt without a deadline has a waiting caller.
+        // A caller that waits for the result passes no deadline to `begin`, and polls `take_result`. The
+        // node's own attempts have a deadline, and nobody takes their results.
         if attempt.until.is_none() {
             self.results.insert(token, result);
         }
@@ -179,7 +180,7 @@ impl Node {
     }
 
     /// Retries unanswered requests, and does the periodic work that is due: it searches for other nodes,
-    /// greets a node that is down, and copies the member list of a random node.
+    /// greets a node that is down, drops stale pipeline lists, and copies the member list of a random node.
     pub(super) fn join_round(&mut self) {
         let due: Vec<u64> =
             self.attempts.iter().filter(|(_, it)| it.next <= self.now).map(|(token, _)| *token).collect();
@@ -197,7 +198,7 @@ impl Node {
         }
         if self.next_sync <= self.now {
             self.next_sync = self.now + interval * SYNC_INTERVALS;
-            self.forget_unknown_copies();
+            self.forget_pipeline_lists_of_unknown_nodes();
             self.sync_members();
         }
     }
@@ -220,7 +221,7 @@ impl Node {
 
     /// Drops this node's copies of the pipeline lists of nodes that it no longer knows. Each node advertises
     /// such a list, and the copies are stored by session, the id of the node's process.
-    fn forget_unknown_copies(&mut self) {
+    fn forget_pipeline_lists_of_unknown_nodes(&mut self) {
         let mut known: HashSet<u64> = self.others().map(|(node, _)| node.session).collect();
         known.insert(self.identity().session);
         self.copies.forget_all_but(&known);
@@ -236,6 +237,7 @@ impl Node {
         let chosen = self.rng.random_range(0..count);
         let seed = self.swim.iter_members().nth(chosen).map(|member| member.id().clone());
         let Some(seed) = seed else { return };
+        // `HEAL_INTERVALS` only serves as the attempt's timeout here.
         let until = Some(self.now + self.settings.probe_interval * HEAL_INTERVALS);
         // This node is a member already, so the attempt skips the hello, and begins at its last step.
         self.attempt(seed.address, Step::Learn { seed, cursor: 0 }, until);
@@ -251,8 +253,8 @@ impl Node {
         self.known().filter(|member| fits(member)).nth(chosen).map(|member| member.id().address)
     }
 
-    /// Begins an attempt to join each of these addresses, except this node's own and those that already have
-    /// one.
+    /// Begins an attempt to join each of these addresses, with a timeout of three probe intervals. Skips this
+    /// node's own address, and any address to which an attempt is already in progress.
     fn greet(&mut self, mut addresses: Vec<SocketAddr>) {
         addresses.sort_unstable();
         addresses.dedup();
@@ -392,7 +394,7 @@ impl Node {
         };
         let own = self.identity();
         if is_active && namesake.session == own.session {
-            // The entry stands for this very process.
+            // The namesake is this very process, which the cluster already knows as a member.
             self.enter(token, seed, None);
         } else if is_active && namesake.address != own.address {
             // Another process with this name may be running at that address, so ask there first.
@@ -400,8 +402,8 @@ impl Node {
             self.attempts.get_mut(&token).expect("it is there").step = step;
             self.continue_attempt(token);
         } else {
-            // The cluster knows an earlier process with this name, or has declared this one down. This node's
-            // identity must be newer than that entry.
+            // The namesake is down, or is an earlier process at this node's own address. Either way, the name
+            // is free, but this node needs a higher generation than the namesake's.
             self.enter(token, seed, Some(namesake.generation));
         }
     }

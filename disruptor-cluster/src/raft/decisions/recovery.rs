@@ -74,11 +74,13 @@ pub(crate) fn longer_of_unknown_generation<'a>(all: &'a [Standing], best: &Stand
 
 /// Returns the generation of a history that must replace all earlier ones, also those of absent servers.
 ///
-/// That is usually the one after the latest that any of `all` knows. But a replica forgets its generation
-/// with its checkpoint. If an absent server still had that generation and came back, it would replace the new
-/// history. So the clock then gives the generation: `unix_micros` exceeds any count of recoveries, and the
-/// clock at any earlier recovery. The clock isn't always used, because two recoveries on both sides of a
-/// partition should begin the same generation, so that an operator gets to choose between them.
+/// Normally this is one more than the latest generation that any of `all` knows. Recoveries on the two sides
+/// of a partition then begin the same generation, so that an operator gets to choose between them.
+///
+/// But a replica that loses its checkpoint forgets its generation, which may have been a later one. An absent
+/// server could come back with that later generation, and replace the new history. So if a replica with
+/// events has forgotten its generation, or no replica knows one, the clock gives the new generation.
+/// `unix_micros` exceeds any count of recoveries, and also the clock at any earlier recovery.
 pub(crate) fn next_generation(all: &[Standing], unix_micros: u64) -> u64 {
     let Some(latest) = all.iter().filter_map(Standing::generation).max() else {
         return unix_micros.max(1);

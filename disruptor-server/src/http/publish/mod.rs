@@ -122,6 +122,7 @@ pub(super) async fn publish_to(
     let (body, mut memory) = read_all(app, pipeline, caller, headers, body).await?;
     let events = split_body(body, headers, media, csv, &mut envelope, &mut memory).await?;
     let field_bytes = queued_field_bytes(&hosted, &envelope, &events);
+    // Enlarge the body's reservation by the fields that each queued event gets. `reserve` takes the total.
     memory.reserve(memory.bytes() + field_bytes).await?;
     if is_dry_run {
         // `check` fails if the idempotency key was already used for other events. It publishes nothing.
@@ -131,9 +132,11 @@ pub(super) async fn publish_to(
     }
 
     if envelope.expects_later_event(&hosted) {
-        // The request's condition names an event that this server lacks. That would tell the client that the
-        // pipeline was replaced. But a newer leader may have the event, so first make sure that this server
-        // has the newest events. Box this future, so that the futures of all other requests stay small.
+        // The request's condition names an event that this server lacks, so the client would be told that the
+        // pipeline was replaced. That is wrong if a newer leader has the event. So first make sure that this
+        // server has the newest events.
+        //
+        // Box this future, so that the futures of all other requests stay small.
         Box::pin(confirm_end(app, pipeline)).await?;
         // The pipeline may have been reopened meanwhile.
         hosted = find_writable(app, pipeline)?;
@@ -178,6 +181,7 @@ async fn split_body(
     memory: &mut BodyMemory<'_>,
 ) -> Result<Events, ApiError> {
     let layout = match csv {
+        // The content type of CSV describes the whole body, so it isn't stored with each row's event.
         Some(options) => Layout::Table(options),
         None => {
             envelope.keep_content_type(headers, media, &body)?;
@@ -185,6 +189,7 @@ async fn split_body(
         }
     };
     let events = if envelope.is_binary_cloud_event() {
+        // The body is one event, so `layout` isn't needed. `publish_to` has refused `csv` for this case.
         cloud_events::binary_data(body, media)?
     } else {
         decode(body, &layout, memory).await?

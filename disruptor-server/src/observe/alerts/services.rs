@@ -8,8 +8,8 @@ use disruptor_api::{
 
 use super::finding::{self, Finding, capitalize};
 
-/// How long an effect may have work without making progress.
-const MAX_STALL_SECONDS: f64 = 30.0;
+/// An effect or a channel gets an alert once it has had work for this long without making progress.
+const ALERT_STALL_SECONDS: f64 = 30.0;
 
 /// When the alert becomes critical, as for other stages.
 const CRITICAL_STALL_SECONDS: f64 = 60.0;
@@ -27,7 +27,7 @@ pub(super) fn judge(
     let mut found = Vec::new();
     // The effects of a failed service don't run, and the failure has its own alert.
     if service.failure.is_none() {
-        for effect in service.effects.iter().filter(|effect| effect.stalled >= MAX_STALL_SECONDS) {
+        for effect in service.effects.iter().filter(|effect| effect.stalled >= ALERT_STALL_SECONDS) {
             found.push(stuck_effect(name, effect, effect.stalled >= critical_seconds, now));
         }
     }
@@ -40,7 +40,7 @@ pub(super) fn judge(
 fn channel(name: &str, channel: &ServiceChannel, critical_seconds: f64, now: SystemTime) -> Option<Finding> {
     // A channel has a `problem` only while its messages don't flow.
     let problem = channel.problem.as_ref()?;
-    let is_stalled = channel.backlog > 0 && channel.stalled >= MAX_STALL_SECONDS;
+    let is_stalled = channel.backlog > 0 && channel.stalled >= ALERT_STALL_SECONDS;
     let finding = if channel.state == "halted" {
         halted_channel(name, &channel.target, problem)
     } else if channel.full || is_stalled {

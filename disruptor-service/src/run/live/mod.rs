@@ -148,8 +148,8 @@ impl<D: Declaration> Run<D> {
             self.catch_up()
         };
         turn.unwrap_or_else(|error| {
-            // Don't sleep, so that the supervisor ends the run at once.
             self.fail(error);
+            // Don't sleep, so that the supervisor ends the run at once.
             Duration::ZERO
         })
     }
@@ -202,6 +202,8 @@ impl<D: Declaration> Run<D> {
     /// Describes why a stage has stopped the ring without recording a failure. There are three causes: an
     /// effect has returned an error, a stage's process has died, or a hook has panicked.
     fn explain(&self, stopped: &disruptor_pipeline::Failure) -> Failure {
+        // An effect's port keeps its last error, even one that didn't stop the ring. So after a panic, that
+        // error isn't the cause.
         if let Some(error) = self.take_effect_error(stopped.stage())
             && !stopped.is_panic()
         {
@@ -227,7 +229,7 @@ impl<D: Declaration> Run<D> {
         // the count, and clear any earlier problem.
         let count_before = lock(&shared.current).status.snapshots;
         shared.update(|current| current.status.snapshot_problem = None);
-        // This asks the feeder, the thread that fills the ring.
+        // Request the snapshot directly from the feeder, the thread that fills the ring.
         self.handle.ask(|requests| requests.snapshot = true);
         self.wait(deadline, FollowUps::Write, &|| {
             let status = &lock(&shared.current).status;
