@@ -36,16 +36,17 @@ impl Membership {
     pub fn start(settings: Settings) -> Result<Self, Error> {
         settings.check()?;
         let bind = settings.bind;
-        let listen = |error| Error::Listen { address: bind, error: Arc::new(error) };
-        let socket = UdpSocket::bind(bind).map_err(listen)?;
+        let cannot_listen = |error| Error::Listen { address: bind, error: Arc::new(error) };
+        let socket = UdpSocket::bind(bind).map_err(cannot_listen)?;
         let address = match settings.advertise {
             Some(address) => address,
-            None => socket.local_addr().map_err(listen)?,
+            None => socket.local_addr().map_err(cannot_listen)?,
         };
         // Of two identities with the same name, other nodes prefer the one with the higher generation. The
         // clock makes the generation rise with each restart.
         let generation = unix_millis();
-        let rng = SmallRng::try_from_rng(&mut SysRng).map_err(|error| listen(io::Error::other(error)))?;
+        let rng =
+            SmallRng::try_from_rng(&mut SysRng).map_err(|error| cannot_listen(io::Error::other(error)))?;
         let seal = Seal::new(&settings.secrets);
         let seeds = settings.seeds.clone();
         // How often the seeds' names are resolved again while the node is searching for other nodes.
@@ -53,8 +54,9 @@ impl Membership {
         let node = Node::new(settings, address, generation, rng);
         let shared = Arc::new(Shared::new(socket, node, seal));
 
-        let thread = spawn_threads(&shared, seeds, lookup_interval).map_err(listen)?;
-        // `set_secrets` refuses to remove the last secret if either address isn't on loopback.
+        let thread = spawn_threads(&shared, seeds, lookup_interval).map_err(cannot_listen)?;
+        // Other machines can reach the node unless both addresses are on loopback. A node that they can reach
+        // needs a secret, so `set_secrets` refuses to remove its last one.
         let exposed = [bind, address].into_iter().find(|address| !address.ip().is_loopback());
         Ok(Self { shared, address, exposed, thread: Some(thread) })
     }

@@ -64,7 +64,7 @@ enum OwnEvents {
 
 impl StreamCopy<'_> {
     /// Returns the error for a catch-up that can't continue now. The standby retries after a later heartbeat.
-    fn gap(&self) -> Error {
+    fn retry_later(&self) -> Error {
         Error::Gap { next: self.checkpoint.next }
     }
 
@@ -75,8 +75,8 @@ impl StreamCopy<'_> {
         if self.checkpoint.next != snapshot.next {
             return self.copy_events(rpc, snapshot).await;
         }
-        // The events are complete. `next_letter` is set while the leader has further pages of dead letters.
-        // The current page is stored in the snapshot's `term`.
+        // The events are complete. The snapshot's `term` carries one page of dead letters, which isn't on the
+        // disk yet. `next_letter` is set while the leader has further pages.
         if let Some(from) = snapshot.next_letter
             && let Some(theirs) = &mut snapshot.term
         {
@@ -104,7 +104,7 @@ impl StreamCopy<'_> {
         }
         let response = download(rpc, &Ask::DeadLetters { term, from }).await;
         let next: Letters =
-            response.and_then(|it| postcard::from_bytes(&it).ok()).ok_or_else(|| self.gap())?;
+            response.and_then(|it| postcard::from_bytes(&it).ok()).ok_or_else(|| self.retry_later())?;
         *page = next.stored;
         Ok(next.has_more.then_some(from + page.len() as Sequence))
     }
@@ -120,14 +120,14 @@ impl StreamCopy<'_> {
         }
         let continues_replica = first == from && !lengths.is_empty();
         if !continues_replica {
-            return Err(self.gap());
+            return Err(self.retry_later());
         }
         // `take_events` compares the events that this replica already has, and appends the others.
         match self.take_events(first, &lengths, &bytes)? {
             Taken::Yes => self.checkpoint.next = first + lengths.len() as Sequence,
             // An acknowledged event differs. The retry begins with a new snapshot, and searches for the first
             // difference again.
-            Taken::Foreign => return Err(self.gap()),
+            Taken::Foreign => return Err(self.retry_later()),
             // An unacknowledged event differs, so the stream must be truncated first.
             Taken::After(next) => return Ok(Step::After(next)),
         }
@@ -136,10 +136,10 @@ impl StreamCopy<'_> {
     }
 
     /// Fetches a snapshot, compares this replica's events with the leader's, and returns what must happen
-    /// next. If the leader has them all, the replica accepts the leader's term.
+    /// next. If the leader has all of this replica's events, the replica accepts the leader's term.
     async fn begin_join(&mut self, rpc: &Rpc, own_name: &str) -> Result<Step, Error> {
         let snapshot =
-            Snapshot::fetch(rpc).await.filter(|it| self.may_follow(it)).ok_or_else(|| self.gap())?;
+            Snapshot::fetch(rpc).await.filter(|it| self.may_follow(it)).ok_or_else(|| self.retry_later())?;
         let own_end = self.replica.next_sequence();
         let common = self.common_end(rpc, &snapshot).await?;
         match self.judge_own_events(common, own_end) {
@@ -160,8 +160,8 @@ impl StreamCopy<'_> {
         }
     }
 
-    /// Decides what becomes of this replica's events. They end at `own_end`, and the leader has those below
-    /// `common`.
+    /// Decides what becomes of this replica's events, which end at `own_end`. The events below `common` match
+    /// the leader's.
     fn judge_own_events(&self, common: Sequence, own_end: Sequence) -> OwnEvents {
         let has_extra_events = common < own_end;
         // A stream that has events but has never had a leader wasn't replicated until this join.
@@ -175,6 +175,7 @@ impl StreamCopy<'_> {
         } else if !has_extra_events {
             OwnEvents::Keep
         } else if self.may_have_acknowledged_alone() {
+            // The extra events may be acknowledged, although `promised` doesn't cover them.
             OwnEvents::MoveAside
         } else {
             OwnEvents::Truncate
@@ -309,9 +310,9 @@ impl StreamCopy<'_> {
             None => rpc.ask(&Ask::Events { from }).await,
         };
         let Record::Events { first, mut lengths, bytes } =
-            Record::decode(&response.ok_or_else(|| self.gap())?)?
+            Record::decode(&response.ok_or_else(|| self.retry_later())?)?
         else {
-            return Err(self.gap());
+            return Err(self.retry_later());
         };
         // Drop any events from `to` on. Their bytes stay in `bytes`, but only `lengths` says what is read.
         let max_events = (to - first).max(0) as usize;

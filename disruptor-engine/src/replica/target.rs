@@ -92,13 +92,14 @@ impl Replica {
                 format!("cannot replicate event {first}, because the next sequence is {}", self.next);
             return Err(PublishError::Unavailable { reason });
         }
-        // A stream with a write-ahead log takes committed batches without a queue.
+        // A stream with a write-ahead log has no queue here. `append_committed` takes the batch directly, and
+        // remembers the ids itself.
         let Some(queue) = &self.queue else {
             self.core.append_committed(&Arc::new(batch.clone()))?;
             self.next = batch.end();
             return Ok(());
         };
-        // The queue holds `ring` events, so a larger batch goes in parts. An atomic batch must stay one part.
+        // `options.ring` is the queue's capacity in events. Split a larger batch, unless it is atomic.
         let max_part_events = if is_atomic { usize::MAX } else { self.core.options.ring };
         for part in Encoded::new(batch.bytes(), batch.ends()).parts(max_part_events) {
             self.write_part(queue, part, is_atomic)?;
@@ -206,8 +207,9 @@ impl Replica {
         // overwrite the new state.
         group::replace(&self.core, &named.name, || named.save_snapshot(state.next, &state.bytes))?;
         if named.name == RETENTION_NOTE {
-            // This state is the leader's decision on retention. Retention keeps the events that the stored
-            // positions need, so store the current ones. If that fails, the next decision tries again.
+            // This state is the leader's decision on which events to remove. Store the consumers' current
+            // positions first, because retention keeps every event that an older stored position needs. If
+            // storing fails, more events stay until the next decision.
             let _ = self.core.consumers.store_moved();
             let is_decided_by_leader = true;
             self.core.load_retention(is_decided_by_leader);
@@ -228,7 +230,8 @@ impl Replica {
             Err(Error::Taken { .. }) => return Ok(()),
             Err(error) => return Err(error),
         }
-        // The leader's decision on retention is stored like a consumer, so removing it changes retention.
+        // This "consumer" is the note with the leader's decision on retention. Reload the decision, so that
+        // the removed one no longer applies.
         if name == RETENTION_NOTE {
             let is_decided_by_leader = true;
             self.core.load_retention(is_decided_by_leader);

@@ -168,7 +168,8 @@ impl<'a> BodyMemory<'a> {
 
     /// Waits until the budget has room, and then changes the size of the reservation.
     pub(super) async fn reserve(&mut self, bytes: usize) -> Result<(), ApiError> {
-        // There is no need to wait if the request doesn't grow, or if the connection's reservation covers it.
+        // There is no need to wait if the request doesn't grow, or if it stays within `FREE_BYTES`, which the
+        // connection's own reservation covers.
         if bytes <= self.bytes.max(FREE_BYTES) {
             self.charge(bytes);
             return Ok(());
@@ -228,8 +229,8 @@ impl<'a> BodyMemory<'a> {
             tokio::task::coop::consume_budget().await;
             self.reserve_for_decompression().await?;
             let Some(decompression) = &mut self.decompression else { return Ok(None) };
-            // The argument is how much any body may expand to. Beyond that size, `step` also limits the ratio
-            // of decompressed to compressed bytes.
+            // `limits.request` doesn't cap the output here. It is the size from which `step` limits the
+            // ratio of decompressed to compressed bytes.
             match decompression.encoded.step(self.app.settings().limits.request.0)? {
                 // The step has produced nothing, so take another.
                 Step::Output(Some(part)) if part.is_empty() => {}
@@ -282,12 +283,12 @@ impl<'a> BodyMemory<'a> {
         // do: only its account is used, to see whether other requests are waiting.
         let Some(any_reservation) = self.reservation.as_ref().or(for_decompression) else {
             // A request without a reservation keeps nobody waiting, so it may be as slow as `pause` allows.
-            return next_part(body, pause).await;
+            return next_raw_part(body, pause).await;
         };
         let held_bytes = self.bytes + for_decompression.map_or(0, Reservation::bytes);
         let part = tokio::select! {
             biased;
-            part = next_part(body, pause) => part?,
+            part = next_raw_part(body, pause) => part?,
             () = self.pace.until_too_slow(held_bytes, any_reservation.account()) => {
                 let detail = "the request arrives too slowly, and other requests need its memory";
                 return Err(refuse(self.app, detail));
@@ -314,7 +315,8 @@ impl<'a> BodyMemory<'a> {
     }
 
     /// Joins the chunks of a body, and reserves memory as they arrive. Returns `None` if the body is larger
-    /// than `limit`. `expected` is the size of the whole body, if that is known.
+    /// than `limit`. `expected` is the size of the whole body, if that is known. If `expected` exceeds the
+    /// limit, this returns `None` when the first chunk arrives.
     async fn join_parts(
         &mut self,
         body: &mut Body,
@@ -329,7 +331,8 @@ impl<'a> BodyMemory<'a> {
             if will_exceed_limit || received > limit {
                 return Ok(None);
             }
-            // Most bodies arrive in one chunk, which isn't copied.
+            // Most bodies arrive in one chunk, which is returned as it is. The reservation still counts
+            // `COPIES`, because the second copy is the encoded events, and not `whole`.
             let is_only_part = expected == Some(part.len());
             if is_only_part {
                 self.reserve(COPIES * received).await?;
@@ -478,7 +481,7 @@ pub(super) async fn read_all<'a>(
 
 /// Returns the next chunk of a request's body, or `None` at its end. Fails if the client sends nothing for as
 /// long as `pause`.
-async fn next_part(body: &mut Body, pause: Duration) -> Result<Option<Bytes>, ApiError> {
+async fn next_raw_part(body: &mut Body, pause: Duration) -> Result<Option<Bytes>, ApiError> {
     if body.is_end_stream() {
         return Ok(None);
     }

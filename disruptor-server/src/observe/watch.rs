@@ -155,8 +155,7 @@ impl Observer {
         }
     }
 
-    /// Runs the jobs that are due. The alerts are also evaluated after each point of the history. If neither
-    /// is due, a clustered server has woken to look for outages.
+    /// Runs the jobs that are due. The alerts are also evaluated after each point of the history.
     fn run_due_jobs(&self, timetable: &mut Timetable) {
         let now = Instant::now();
         if now >= timetable.next_point {
@@ -165,6 +164,7 @@ impl Observer {
         } else if now >= timetable.next_alerts {
             self.update_alerts(timetable);
         } else {
+            // The thread has woken early, which it does on a clustered server: see `Timetable::pause`.
             self.look_for_outages(now, timetable);
         }
         if now - timetable.saved_at >= SAVE_INTERVAL {
@@ -223,11 +223,11 @@ impl Observer {
         let now = Instant::now();
         let previous = self.reusable_disk_use(now);
         let files = self.files_of_sources(&previous);
-        // `complete` is when the last measurement began that reused no sizes. `IDLE_DISK_INTERVAL` after
-        // that, the idle sources are measured again.
+        // A measurement is *complete* if it reuses no sizes. Record when the last complete one began, because
+        // `reusable_disk_use` forces another one `IDLE_DISK_INTERVAL` later.
         let complete = match previous.began {
             Some(began) => began.complete,
-            // No size is reused, so this measurement is a complete one.
+            // `previous` is empty, so this measurement is complete.
             None => now,
         };
         let measured = DiskUse {

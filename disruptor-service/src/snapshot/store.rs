@@ -24,8 +24,9 @@ pub fn first_output(log: &Stream) -> Result<Sequence, Failure> {
     if has_whole_log && moved_at == 0 {
         return Ok(0);
     }
-    // Start at the older of the two snapshots, unless a reshard has since moved states to other workers. A
-    // replay from before that move wouldn't lead to the current states.
+    // A replay must begin at a snapshot, and can only compute the outputs after it. The older snapshot gives
+    // more outputs, so prefer it. But a snapshot from before a reshard's move of the states is of no use,
+    // because a replay from there wouldn't lead to the current states.
     let produced = match candidates(log)?.as_slice() {
         [_newest, older] if older.age.next >= moved_at => older.produced,
         [newest, ..] => newest.produced,
@@ -45,6 +46,7 @@ fn last_move_of_states(log: &Stream) -> Result<Sequence, Failure> {
 
 /// Like [`first_output`], for a new replica that only needs the outputs from the sequence `needed` on. The
 /// replica can then start from the newest snapshot before that output, instead of replaying the whole log.
+/// If there is no such snapshot, the result is that of `first_output`, and can be later than `needed`.
 ///
 /// # Errors
 /// Fails like [`first_output`].

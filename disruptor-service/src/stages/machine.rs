@@ -174,7 +174,7 @@ impl<D: Declaration> Machine<D> {
         let mut machine = Self::wire(recipe, config, snapshot, basis, left_out)?;
         // The live run has already checked the outputs of the entries below `end`, so skip those checks.
         machine.sequencer.handled_below = end;
-        // It has also checked that no input has fields that only a later build knows.
+        // The live run has also accepted their inputs, so don't search those for a later build's fields.
         machine.sequencer.has_later_input = false;
         // This makes `freeze` move the states out.
         machine.ports.gives_up_states.set(true);
@@ -188,7 +188,8 @@ impl<D: Declaration> Machine<D> {
         if stages.is_empty() {
             return None;
         }
-        // Under this manifest, no stateful stage has started yet, so no call reaches such a stage's handler.
+        // Under this manifest, no stateful stage has started yet. A worker that gets a call therefore doesn't
+        // run its handler, and only sets the flag that `route` reads.
         let manifest = Manifest::unstarted(D::STAGES);
         let decisions = Decisions::default();
         let basis = Basis { first: 0, manifest, resharded: Vec::new(), decisions, limits: Limits::NONE };
@@ -226,8 +227,8 @@ impl<D: Declaration> Machine<D> {
         // After a rollback to an older build, the log may hold inputs with fields that this build would drop.
         // This flag makes the sequencer look for those.
         sequencer.has_later_input = manifest.schemas.has_later_input(&config.contract);
-        // Entries before this sequence keep the older rules for timers and outputs, under which they were
-        // answered.
+        // From this sequence on, overdue timers fire in order, and outputs must decode to the same value.
+        // Earlier entries were answered without these rules, and so are replayed without them.
         sequencer.strict_from = manifest.strict_from;
 
         let mut wiring = Wiring::new(Arc::clone(&ports), basis, loaded.states, config);
@@ -343,8 +344,8 @@ impl<D: Declaration> Machine<D> {
 
     /// Runs an entry through all stages. After an error, the machine is unusable.
     pub(crate) fn apply(&mut self, stamp: Stamp, entry: Entry<'_>) -> Result<Results, Failure> {
-        // `confirm` replaces a scheduled call with a tick, which only advances the time, if the calls that
-        // were logged together with it have cancelled it or set an earlier timer.
+        // A scheduled call is void if an earlier call that was logged together with it has cancelled it, or
+        // has set an earlier timer. `confirm` replaces a void call with a tick, which only advances the time.
         self.sequencer.fill(&mut self.slot, stamp, self.ports.confirm(entry))?;
         // Each entry is a batch of its own, so an effect that works in batches completes its work at once.
         self.slot.header.flags |= Header::ENDS_BATCH;

@@ -86,7 +86,7 @@ struct Standby<'a> {
     /// The last heartbeat from a leader that this replica may follow.
     beat: Option<Heard>,
     /// The sequence after the last event that the leader has announced.
-    end: Sequence,
+    announced_end: Sequence,
     /// Whether a heartbeat has arrived since the last ack, and that ack's time and content.
     owes_ack: bool,
     acked_at: Instant,
@@ -95,7 +95,7 @@ struct Standby<'a> {
     opened: Instant,
     /// When the checkpoint was stored, and what it promised.
     stored_at: Instant,
-    stored: Promises,
+    stored_promises: Promises,
     /// Whether records have arrived since the checkpoint was stored.
     is_unsaved: bool,
     /// Whether the checkpoint must be stored before the next ack. An election compares checkpoints, so they
@@ -150,7 +150,8 @@ async fn exit_changed(watch: &mut Option<ExitWatch>) {
 }
 
 impl Node {
-    /// Follows the log until this node leads, or until the stream's files must be changed.
+    /// Runs this node as a standby, until it must lead, stop, or reopen its stream, for example to truncate
+    /// it. The result says which.
     pub(super) async fn follow(
         &mut self,
         log: &Log,
@@ -176,14 +177,14 @@ impl Node {
             read_ahead: READ_AHEAD,
             announced: Mark::default(),
             beat: None,
-            end: 0,
+            announced_end: 0,
             owes_ack: false,
             acked_at: now,
             acked: Ack::default(),
             problem: None,
             opened: now,
             stored_at: now,
-            stored: promises(copy.checkpoint),
+            stored_promises: promises(copy.checkpoint),
             is_unsaved: false,
             must_store: false,
             copy,
@@ -217,8 +218,7 @@ impl Standby<'_> {
                 }
             }
             self.watch_leader();
-            // Sync what was read, and acknowledge it to the leader.
-            self.settle().await?;
+            self.sync_and_report().await?;
             if self.may_leave() {
                 return Ok(Next::Stop);
             }
@@ -262,8 +262,8 @@ impl Standby<'_> {
         if !has_caught_up {
             return false;
         }
-        // If the disk has room again, this call makes the node stop using its reserve of space. The stream
-        // can still fill that reserve until it is reopened.
+        // If the disk has room again, this call makes the node stop using its reserve of space. The open
+        // stream could still fill that reserve, which is why it must be reopened.
         let has_room_again = self.node.check_room();
         has_room_again || self.node.healing.is_due_on_standby()
     }
@@ -426,14 +426,15 @@ impl Standby<'_> {
         beat.is_established || beat.term == self.copy.checkpoint.term_id()
     }
 
-    /// Records that the leader was heard, and how far its log has got. A replica that follows the log also
-    /// clears its last problem, and asks for a check of the log if that may have been rebuilt.
+    /// Records that the leader was heard, and how far its log has got. Unless the replica is detached, this
+    /// also clears its last problem, and requests a check of the log if the log seems to be rebuilt.
     fn record_beat(&mut self, beat: Beat, term: Option<TermBeat>) {
+        // A later record may already be known, for example from `check_log`, which asks JetStream directly.
         if beat.log >= self.announced.number {
             self.announced = Mark { number: beat.log, checksum: term.and_then(|it| it.checksum) };
         }
         self.beat = Some(Heard { at: Instant::now(), term });
-        self.end = beat.next;
+        self.announced_end = beat.next;
         if !self.is_detached {
             let checkpoint = &self.copy.checkpoint;
             // A leader *rebuilds* a lost log from its own replica. That may have happened if a leader of a
@@ -450,7 +451,8 @@ impl Standby<'_> {
             return true;
         }
         if self.is_detached {
-            // The log doesn't continue this replica's history, so it can only catch up from the leader.
+            // A detached replica can only catch up from the leader. `joins` is false while that must wait,
+            // after a failed attempt or a divergence.
             return self.joins;
         }
         self.announced.number > self.copy.checkpoint.log
@@ -462,6 +464,7 @@ impl Standby<'_> {
         self.is_detached = true;
         self.knows_voters = false;
         self.must_check_log = false;
+        // Stop receiving the log's new records directly from the leader.
         self.recent = None;
         // Catch up from the leader instead, unless its acknowledged events are known to differ.
         self.joins = self.diverged.is_none();
@@ -476,9 +479,11 @@ impl Standby<'_> {
     }
 
     /// Waits for the disk, and then reports this replica's progress to the leader, readers and operators.
-    async fn settle(&mut self) -> Result<(), Error> {
+    async fn sync_and_report(&mut self) -> Result<(), Error> {
         self.prepare_ack()?;
         self.report_progress().await?;
+        // `prepare_ack` stores the checkpoint only if the ack depends on it. Other changes are stored here,
+        // after the ack, and at most once in each interval.
         let is_checkpoint_due = self.is_unsaved && self.stored_at.elapsed() >= CHECKPOINT_INTERVAL;
         if is_checkpoint_due {
             self.store()?;
@@ -493,7 +498,7 @@ impl Standby<'_> {
             // From now on, elections rank this replica by that term.
             self.copy.checkpoint.set_ranked();
         }
-        if self.must_store || promises(self.copy.checkpoint) != self.stored {
+        if self.must_store || promises(self.copy.checkpoint) != self.stored_promises {
             self.store()?;
         }
         Ok(())
@@ -511,11 +516,13 @@ impl Standby<'_> {
     /// Tells the other replicas, the readers, the host, the leader and operators how far this replica is.
     async fn report_progress(&mut self) -> Result<(), Error> {
         let is_attached = !self.is_detached;
+        // `show` updates this replica's response to the other replicas' election polls.
         let standing = self.node.show(self.copy.checkpoint, self.copy.replica.next_sequence(), is_attached);
-        self.confirm()?;
+        self.release_to_readers()?;
         let is_at_end_of_log = is_attached && !self.is_behind();
         if is_at_end_of_log && self.copy.checkpoint.leader.is_some() {
-            // The replica has all that a leader has announced, so its voters and its stream are current.
+            // The replica has every announced record, so its list of voters is current, and so are its notes
+            // and saved states. `set_restored` tells the host that it has those notes and states.
             self.knows_voters = true;
             self.node.set_restored();
         }
@@ -556,12 +563,12 @@ impl Standby<'_> {
 
     /// Lets readers see more of this replica's events. Does nothing while the log doesn't continue this
     /// replica's history.
-    fn confirm(&mut self) -> Result<(), Error> {
+    fn release_to_readers(&mut self) -> Result<(), Error> {
         if self.is_detached {
             return Ok(());
         }
-        // `committed_end` can go back, as in a new term. `promised` is the end of the events that the local
-        // stream has committed already under `quorum`, and those must stay visible.
+        // `committed_end` can decrease, for example when a new term begins. But the events that the local
+        // stream has already committed must stay visible. Under `quorum`, they end at `promised`.
         let end = self.committed_end().max(self.copy.promised());
         Ok(self.copy.source.confirm(end)?)
     }
@@ -624,7 +631,7 @@ impl Standby<'_> {
         self.copy.replica.store()?;
         self.copy.checkpoint.write(self.node.directory())?;
         self.stored_at = Instant::now();
-        self.stored = promises(self.copy.checkpoint);
+        self.stored_promises = promises(self.copy.checkpoint);
         self.is_unsaved = false;
         self.must_store = false;
         Ok(())
@@ -677,8 +684,7 @@ impl Standby<'_> {
         let leader = if self.is_named_leader_outdated() { None } else { checkpoint.leader.as_ref() };
         let leader_runs = leader.is_some() && self.exited_leader().is_none();
         let is_available = problem.is_none() && heard_at.is_some() && leader_runs;
-        let announced_end = self.end;
-        let lag = (announced_end - checkpoint.next).max(0) as u64;
+        let lag = (self.announced_end - checkpoint.next).max(0) as u64;
         self.node.publish_status(is_available, |status| {
             (status.leader, status.url) = leader.map(|it| (it.node.clone(), it.url.clone())).unzip();
             status.epoch = checkpoint.epoch();
