@@ -78,6 +78,7 @@ pub(super) struct AcceptJson;
 
 impl utoipa::Modify for AcceptJson {
     fn modify(&self, api: &mut utoipa::openapi::OpenApi) {
+        // `default` is the value that a generated client should send. The server's own default is NDJSON.
         let header = serde_json::json!({
             "name": "Accept",
             "in": "header",

@@ -87,6 +87,7 @@ impl Passage {
     fn of_error(index: usize, error: &disruptor_filter::Error) -> Self {
         match error.kind() {
             ErrorKind::Stopped => Self::Interrupted,
+            // `try_pass` retries with larger grants, so users see this text only after the largest one.
             ErrorKind::NeedsMemory => {
                 let help = "the most that this server allows a filter; raise `server.memory`";
                 Self::TooLarge(index, format!("{error}, {help}"))
@@ -210,7 +211,8 @@ impl View {
             // If the budget has no room, this stores the grant in `wanted_bytes`, and returns to the caller.
             let grant = self.try_grant(wanted)?;
             match self.apply_with_grant(event, grant) {
-                // A filter has run out of memory, and may still get more.
+                // A filter has run out of memory, and a larger grant is possible. Multiply what the filter
+                // really had: `apply_with_grant` raises a small `grant` to `UNRESERVED_BYTES`.
                 Passage::TooLarge(..) if grant < self.max_grant() => {
                     wanted = self.allowance.granted_bytes * GRANT_FACTOR;
                 }
@@ -279,12 +281,12 @@ impl View {
     /// Runs the consumer's current event through all stages without blocking the task's thread for long.
     /// Dropping the future stops the evaluation. Returns `None` if the event can't be read.
     pub(crate) async fn pass_async(mut self, mut consumer: Consumer) -> Option<(Self, Passage)> {
-        // A filter calls the stop check only after it has run for a while, and most finish before that. So
-        // try them on this thread, with a check that always says "stop". A slow filter then ends early, with
-        // `Interrupted`.
+        // Try the filters on this thread first, with a stop check that always says "stop". A filter calls
+        // that check only after it has run for a while. So most filters finish, and a slow one ends early
+        // with `Interrupted`.
         self.stop_when(Arc::new(|| true));
         let first_try = self.try_pass(&consumer.current().ok()?);
-        // From here on, the filters stop only if this future is dropped.
+        // Replace that check with one that says "stop" once this future has ended or is dropped.
         let _stop = self.stop_on_drop();
         if let Some(passage) = first_try.filter(|it| *it != Passage::Interrupted) {
             return Some((self, passage));
@@ -319,8 +321,8 @@ impl View {
 
     /// Runs an event through all stages once, within the memory that is granted now.
     fn apply(&mut self, event: &Event<'_>) -> Passage {
-        // Each filter or map parses the JSON text that the previous map produced. Each stage does the same on
-        // its own thread in the pipeline, so the results are identical.
+        // A map passes its output on as JSON text, which the next filter or map parses again. The running
+        // pipeline does the same between the threads of its stages, so a view gets identical results.
         let mut is_mapped = false;
         for (index, stage) in self.stages.iter().enumerate() {
             let data = if is_mapped { self.data.as_bytes() } else { event.payload() };

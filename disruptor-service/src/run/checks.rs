@@ -71,8 +71,9 @@ pub(super) fn is_handled<D: Declaration>(
 ) -> Result<bool, Failure> {
     let outputs_reach_entry =
         matches!(Written::find(outputs)?, Written::UpTo(last) if last.sequence >= sequence);
-    // Outputs of later entries prove nothing if a run of this process has skipped the entry. `followed_skips`
-    // lists such entries, even if a leader has undone the skip since.
+    // An output of this entry or a later one shows that the stages got past the entry. They may have skipped
+    // it, though. `followed_skips` has every entry that a run of this process has skipped. That includes a
+    // standby's forced skips, even if a leader that lacked them has undone them since.
     let was_skipped = lock(&shared.current).followed_skips.contains(&sequence);
     let is_shown_by_outputs = outputs_reach_entry && !was_skipped;
     Ok(is_shown_by_outputs || sequence < newest_snapshot(log)? || is_handled_in_log(log, sequence)?)
@@ -95,8 +96,8 @@ pub(crate) fn skip_obstacle<D: Declaration>(
 }
 
 /// Fails unless a new skip of this sequence may be forced. A skip is permanent, so it is refused if the
-/// stored data shows that the input was handled. The caller supplies that answer as `was_handled`, because a
-/// start reads open streams, and a replay only their files.
+/// stored data shows that the input was handled. The caller supplies that check as `was_handled`, because a
+/// starting service has open streams, whereas the replay tool has only their files.
 pub(crate) fn check_forced_skip(
     sequence: Sequence,
     log_end: Sequence,

@@ -54,7 +54,7 @@ async fn exchange(client: Client, sent_at: Arc<Mutex<Instant>>) -> Option<()> {
                     *lock(&sent_at) = start + Duration::from_micros(micros);
                 }
             }
-            // While disconnected, the client would queue the messages.
+            // Send only while connected, because the client would otherwise queue the messages.
             _ = ticks.tick() => if client.connection_state() == State::Connected {
                 let micros = start.elapsed().as_micros() as u64;
                 client.publish(inbox.clone(), Bytes::copy_from_slice(&micros.to_be_bytes())).await.ok()?;

@@ -97,22 +97,22 @@ struct Open {
     outputs: Weak<Hosted>,
     progress: StageProgress,
     /// When the progress was last exported or imported.
-    copied: Option<Instant>,
+    progress_copied_at: Option<Instant>,
     /// The end of the outputs when the service started.
     outputs_at_start: Sequence,
     /// Whether the file [`DIVERGED`] exists.
     has_wrong_outputs: bool,
     /// Set if this replica's outputs begin too late. Holds the first output that a stage needs.
-    missing: Option<Sequence>,
+    missing_output: Option<Sequence>,
     /// Whether another server has earlier outputs that this one should have, and when that was checked.
     lacks_outputs: bool,
-    compared: Option<Instant>,
+    checked_older_at: Option<Instant>,
     /// Whether another server has the outputs of a divergence that was accepted since, and when that was
     /// checked.
     is_outdated: bool,
-    checked_acceptance: Option<Instant>,
+    checked_outdated_at: Option<Instant>,
     /// When this leader last looked for an acceptance without a note.
-    noted_acceptance: Option<Instant>,
+    checked_note_at: Option<Instant>,
     backfill: Option<Backfill>,
     /// How many saves of the outputs' notes the last export has copied into the log's notes.
     exported_notes: u64,
@@ -128,7 +128,8 @@ impl Open {
         if self.backfill.is_some() || self.lacks_outputs || self.is_outdated {
             return Some("it lacks outputs that another server has".to_owned());
         }
-        let missing = self.missing.map(|first| format!("it lacks the output {first}, which a stage needs"));
+        let missing =
+            self.missing_output.map(|first| format!("it lacks the output {first}, which a stage needs"));
         missing.or(self.damage.clone())
     }
 }
@@ -257,14 +258,14 @@ impl Keeper {
         if !turn.is_replicated {
             return Ok(Condition::Usable);
         }
-        // Damage is dealt with first, because `misfit` reads the outputs. If there is no cure in this turn,
-        // the examination goes on, and `serve` marks the outputs as wrong.
+        // Deal with damage first, because `reason_to_replace` reads the outputs. If there is no cure in this
+        // turn, the examination goes on, and `serve` marks the outputs as wrong.
         if let Some(file) = damaged_file
             && let Some(cure) = self.prepare_cure(turn, &file)?
         {
             return Ok(Condition::Damaged { file, cure });
         }
-        if let Some(reason) = self.misfit(turn)? {
+        if let Some(reason) = self.reason_to_replace(turn)? {
             self.prepare_replacement(turn)?;
             return Ok(Condition::Misfit { reason });
         }
@@ -284,7 +285,8 @@ impl Keeper {
 
     /// Returns how to repair a damaged file of the outputs, or `None` if it can't be repaired in this turn.
     fn prepare_cure(&mut self, turn: &Turn<'_>, file: &Path) -> Result<Option<Cure>, BoxError> {
-        // A leader's calls need the outputs, so it hands over first.
+        // A leader's calls need the outputs, so a leader keeps them open. `report` makes it hand over, and it
+        // repairs them as a standby.
         if turn.leads {
             return Ok(None);
         }
@@ -343,7 +345,7 @@ impl Keeper {
         self.host.advance_log(LogState::Restored, LogState::Usable);
         if turn.leads {
             self.lead_stages(turn)?;
-        } else if is_due(self.open.copied, COPY_INTERVAL) {
+        } else if is_due(self.open.progress_copied_at, COPY_INTERVAL) {
             // A standby keeps up with the progress of the leader's stages.
             self.import_progress(turn)?;
         }
@@ -381,16 +383,16 @@ impl Keeper {
     /// Records in a note of the log that a divergence was accepted, if that note is missing. It is missing if
     /// the operator's command was interrupted, or if the program itself accepted the divergence.
     fn finish_acceptance(&mut self, turn: &Turn<'_>) -> Result<(), BoxError> {
-        if !self.may_note_acceptance(turn) || !is_due(self.open.noted_acceptance, DONOR_INTERVAL) {
+        if !self.may_note_acceptance(turn) || !is_due(self.open.checked_note_at, DONOR_INTERVAL) {
             return Ok(());
         }
         if acceptance::unnoted_acceptance(turn.log)?.is_some() {
-            // Writing the note needs the change lock. Don't wait for it, because its holder may be waiting
-            // for this turn to drop its handle to the log. The next turn tries again.
+            // Writing the note needs the change lock. Waiting for the lock could deadlock: the thread that
+            // has it may be waiting until this turn releases the log. The next turn tries again.
             let Some(_one_at_a_time) = turn.cluster.pipelines.try_lock_changes() else { return Ok(()) };
             turn.cluster.note_acceptance(&self.host.name, turn.log)?;
         }
-        self.open.noted_acceptance = Some(Instant::now());
+        self.open.checked_note_at = Some(Instant::now());
         Ok(())
     }
 
@@ -407,7 +409,7 @@ impl Keeper {
     /// every `COPY_INTERVAL`.
     fn lead_stages(&mut self, turn: &Turn<'_>) -> Result<(), BoxError> {
         if self.host.replica.runs_stages() {
-            if is_due(self.open.copied, COPY_INTERVAL) {
+            if is_due(self.open.progress_copied_at, COPY_INTERVAL) {
                 self.export_progress(turn)?;
             }
             self.confirm_exported_notes(turn);
@@ -437,16 +439,15 @@ impl Keeper {
         self.record_copy(turn)
     }
 
-    /// Records when the progress was exported or imported. On a standby, this also records whether its
-    /// outputs begin after one that a stage still needs. Such a standby couldn't run that stage, so it
-    /// shouldn't lead.
+    /// Records when the progress was exported or imported. A standby also records whether it lacks an old
+    /// output that a stage still needs. Such a standby couldn't run that stage, so it shouldn't lead.
     fn record_copy(&mut self, turn: &Turn<'_>) -> Result<(), BoxError> {
         let oldest_output = turn.outputs.stream().first_sequence()?;
         // The first output that one of the leader's stages or consumer groups has yet to handle.
         let first_needed = self.open.progress.needed();
         let is_standby = !turn.leads;
-        self.open.missing = first_needed.filter(|needed| is_standby && *needed < oldest_output);
-        self.open.copied = Some(Instant::now());
+        self.open.missing_output = first_needed.filter(|needed| is_standby && *needed < oldest_output);
+        self.open.progress_copied_at = Some(Instant::now());
         Ok(())
     }
 
@@ -466,11 +467,11 @@ impl Keeper {
     fn look_for_older_outputs(&mut self, turn: &Turn<'_>) -> Result<(), BoxError> {
         let keeps_all = turn.outputs.spec().retention.unwrap_or_default() == Retention::All;
         // Under a limited retention, it is normal to lack older outputs, unless a stage needs them.
-        let wants_older = keeps_all || self.open.missing.is_some();
-        if wants_older && is_due(self.open.compared, COMPARE_INTERVAL) {
+        let wants_older = keeps_all || self.open.missing_output.is_some();
+        if wants_older && is_due(self.open.checked_older_at, COMPARE_INTERVAL) {
             self.open.lacks_outputs =
                 turn.cluster.has_older_outputs(&self.host.name, turn.outputs.stream())?;
-            self.open.compared = Some(Instant::now());
+            self.open.checked_older_at = Some(Instant::now());
         }
         Ok(())
     }
@@ -488,8 +489,9 @@ impl Keeper {
         backfill.step(turn.cluster, &self.host.name, outputs, turn.leads)
     }
 
-    /// Returns why the outputs stream must be replaced, if it must.
-    fn misfit(&mut self, turn: &Turn<'_>) -> Result<Option<&'static str>, BoxError> {
+    /// Returns why the outputs stream must be replaced, if it must. This also writes the file `DIVERGED`
+    /// after a divergence, and removes the file once an operator has accepted the divergence.
+    fn reason_to_replace(&mut self, turn: &Turn<'_>) -> Result<Option<&'static str>, BoxError> {
         if turn.state == LogState::Restored && !self.outputs_come_from_log(turn)? {
             return Ok(Some("it was computed from a log that has been replaced"));
         }
@@ -504,13 +506,13 @@ impl Keeper {
             return Ok(None);
         }
         self.forget_divergence_if_accepted(turn, phase)?;
-        // The service reports no divergence now, but the file `DIVERGED` says that it wrote outputs in a run
-        // that diverged.
+        // The service reports no divergence now, but an earlier run may have diverged and written outputs.
+        // The file `DIVERGED` then still exists.
         if self.open.has_wrong_outputs {
             return Ok(Some("it was written by a replica that diverged"));
         }
         self.check_if_outdated(turn)?;
-        Ok(self.misfit_among_replicas(turn))
+        Ok(self.reason_to_copy_from_peer(turn))
     }
 
     /// Whether the outputs were computed from this replica of the log.
@@ -549,8 +551,8 @@ impl Keeper {
     /// Checks, once per `DONOR_INTERVAL`, whether an accepted divergence has made these outputs outdated, and
     /// another server can supply the right ones.
     fn check_if_outdated(&mut self, turn: &Turn<'_>) -> Result<(), BoxError> {
-        if is_due(self.open.checked_acceptance, DONOR_INTERVAL) {
-            self.open.checked_acceptance = Some(Instant::now());
+        if is_due(self.open.checked_outdated_at, DONOR_INTERVAL) {
+            self.open.checked_outdated_at = Some(Instant::now());
             let outputs = turn.outputs.stream();
             self.open.is_outdated = acceptance::is_outdated(turn.log.directory(), outputs.directory())?
                 && turn.cluster.has_other_outputs(&self.host.name);
@@ -558,9 +560,11 @@ impl Keeper {
         Ok(())
     }
 
-    /// Returns why another server's outputs must replace these now, if they must.
-    fn misfit_among_replicas(&self, turn: &Turn<'_>) -> Option<&'static str> {
-        // A leader's calls need the outputs, so it hands over first.
+    /// Returns why another server's outputs must replace these now, if they must. It only reads what
+    /// `check_if_outdated` and `look_for_older_outputs` have found.
+    fn reason_to_copy_from_peer(&self, turn: &Turn<'_>) -> Option<&'static str> {
+        // A leader's calls need the outputs, so a leader keeps them. `report` makes it hand over, and it
+        // replaces them as a standby.
         if turn.leads {
             return None;
         }

@@ -105,7 +105,7 @@ pub(super) struct Reading {
     partial: Option<Partial>,
     /// The capacity for the next chunk, which is probably as large as the last one.
     capacity: usize,
-    filtering: Arc<Semaphore>,
+    filter_permits: Arc<Semaphore>,
     /// Where reading begins, if the client wants whatever is retained instead of a certain event.
     movable_start: Option<Sequence>,
     /// Where reading ends, unless it follows new events.
@@ -134,6 +134,7 @@ impl Reading {
         limit: u64,
         outlet: Outlet,
     ) -> Self {
+        // `handle_tick` sends a heartbeat at every second tick while the reader is idle.
         let mut ticks = interval_at(Instant::now() + HEARTBEAT / 2, HEARTBEAT / 2);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let stops = app.stops();
@@ -146,7 +147,7 @@ impl Reading {
             outlet,
             partial: None,
             capacity: 0,
-            filtering: Arc::clone(&app.filtering),
+            filter_permits: Arc::clone(&app.filtering),
             movable_start: None,
             until,
             left: limit,
@@ -220,12 +221,12 @@ impl Reading {
         if !self.must_filter() {
             return self.step(max_bytes, None);
         }
-        let Ok(permit) = Arc::clone(&self.filtering).try_acquire_owned() else { return None };
+        let Ok(permit) = Arc::clone(&self.filter_permits).try_acquire_owned() else { return None };
         self.step(max_bytes, Some(permit))
     }
 
     /// Whether the next step may block its thread, by running filters or by waiting for the key index. Such a
-    /// step needs a permit from `filtering`.
+    /// step needs a permit from `filter_permits`.
     fn must_filter(&self) -> bool {
         // The buffered rest of an event is sent without the consumer.
         let has_buffered_rest = self.partial.as_ref().is_some_and(|partial| !partial.rest.is_empty());
@@ -235,7 +236,7 @@ impl Reading {
     /// Waits for a permit to run filters, because each reader that filters blocks a thread. Returns `None`
     /// only if the semaphore is closed.
     async fn wait_to_filter(&mut self) -> Option<OwnedSemaphorePermit> {
-        self.wait(Box::pin(Arc::clone(&self.filtering).acquire_owned())).await.ok()
+        self.wait(Box::pin(Arc::clone(&self.filter_permits).acquire_owned())).await.ok()
     }
 
     /// Waits until the socket accepts more data, and records how much in the outlet.
@@ -267,6 +268,7 @@ impl Reading {
     async fn wait_for_events(&mut self) -> Option<Step> {
         match self.wait_for_wake_up().await {
             WakeUp::Consumer(Ok(true)) => None,
+            // No more events will arrive.
             WakeUp::Consumer(Ok(false)) => Some(Step::End(self.explain(None))),
             WakeUp::Consumer(Err(error)) => Some(Step::End(self.explain(Some(error)))),
             WakeUp::Stopping => Some(Step::End(End::Stopping)),
@@ -425,8 +427,8 @@ impl Reading {
         None
     }
 
-    /// Serializes the available events until the buffer has `enough` bytes, and returns the last of them.
-    /// Sets `end` if reading is complete or has failed.
+    /// Serializes whole events until the buffer has `enough` bytes, or no event is available. Returns the
+    /// last event that it wrote. Sets `end` if reading is complete or has failed.
     fn fill(&mut self, buffer: &mut BytesMut, enough: usize) -> Option<Written> {
         let mut last = None;
         while buffer.len() < enough {
@@ -440,7 +442,7 @@ impl Reading {
                 }
             }
         }
-        // Server-sent events are followed by the id of the last one.
+        // With server-sent events, end with the id that lets a browser reconnect after the last event.
         if let Some(Written { id: Some(id), .. }) = last {
             buffer.extend_from_slice(id_block(id).as_bytes());
         }
@@ -466,8 +468,8 @@ impl Reading {
             Ok(Polled::Busy) => return Attempt::NoEventYet,
             Err(error) => return self.skip_or_end(error),
         };
-        // The client now gets an event. If retention removes a later one, that is an error, because skipping
-        // it would leave a gap.
+        // Once the client has an event, skipping a later one would leave a gap. So from now on, `skip_or_end`
+        // must end reading if retention removes the next event.
         self.movable_start = None;
         let mut written = Written { sequence: event.sequence, offset: buffer.len(), id: None };
         if self.writer.frame() == Frame::ServerSent {
@@ -479,14 +481,14 @@ impl Reading {
         Attempt::Wrote(written)
     }
 
-    /// Handles an error of the consumer. If retention has removed the first event, and the client wants
-    /// whatever is retained, this skips to the oldest event. Any other error ends reading.
+    /// Handles an error of the consumer. If retention has removed the event at which reading was to begin,
+    /// and `allow_later_start` was called, this skips to the oldest event. Any other error ends reading.
     fn skip_or_end(&mut self, error: ConsumeError) -> Attempt {
         match error {
-            ConsumeError::Gone { wanted, first } if self.movable_start == Some(wanted) => {
-                // Retention may remove `first` too before it is read, so allow another skip.
-                self.movable_start = Some(first);
-                match self.consumer.skip_to(first) {
+            ConsumeError::Gone { wanted, first: oldest } if self.movable_start == Some(wanted) => {
+                // Retention may remove `oldest` too before it is read, so allow another skip.
+                self.movable_start = Some(oldest);
+                match self.consumer.skip_to(oldest) {
                     Ok(()) => Attempt::Skipped,
                     Err(error) => Attempt::Ended(End::Failed(error.into())),
                 }

@@ -25,28 +25,35 @@ pub(super) struct Search {
     reader: Option<BufReader<File>>,
     line: Vec<u8>,
     /// The event of the last line that was read.
-    found: Option<Sequence>,
+    line_sequence: Option<Sequence>,
     /// The last event that was looked for.
     pub(super) position: Sequence,
 }
 
 impl Search {
     pub(super) fn new(files: Vec<PathBuf>) -> Self {
-        Self { files: files.into_iter(), reader: None, line: Vec::new(), found: None, position: NO_EVENT }
+        Self {
+            files: files.into_iter(),
+            reader: None,
+            line: Vec::new(),
+            line_sequence: None,
+            position: NO_EVENT,
+        }
     }
 
     /// Returns whether the files have exactly this `line` for the event `sequence`. It reads on to the first
     /// line whose sequence is at least `sequence`, and compares that one. It never goes back, so `sequence`
     /// must grow from call to call.
     pub(super) fn has(&mut self, sequence: Sequence, line: &[u8]) -> io::Result<bool> {
+        // The stage's `take_search` reads `position`, and starts a new search if it must go back.
         self.position = sequence;
-        // The previous call may already have read far enough, and its line is still in `self.line`. A line
-        // that isn't an event sets `found` to `None`, and so is skipped.
-        while self.found.is_none_or(|found| found < sequence) {
+        // If an earlier call has read far enough, `self.line` already has the line to compare. A line that
+        // isn't an event has no sequence, and so is skipped.
+        while self.line_sequence.is_none_or(|found| found < sequence) {
             if !self.read_next_line()? {
                 break;
             }
-            self.found = Stamp::of_line(&self.line).map(|stamp| stamp.sequence);
+            self.line_sequence = Stamp::of_line(&self.line).map(|stamp| stamp.sequence);
         }
         Ok(self.line == line)
     }

@@ -45,10 +45,10 @@ pub(crate) struct Opening<'a> {
 
 impl<R> Inner<R> {
     /// Checks that a batch of `calls` calls may be published now. The stages have processed the entries below
-    /// `processed`.
+    /// `processed`. `arrived` is when the batch arrived, and `None` means just now.
     ///
     /// `Busy` means that the batch must wait, either for the stages, or for a scheduled call that was already
-    /// due at the time `arrived`.
+    /// due when the batch arrived.
     #[inline]
     fn check(
         &mut self,
@@ -257,10 +257,11 @@ impl<R> Gate<R> {
         previous: &mut Receipt,
     ) -> Result<(), CallError> {
         let inner = &mut *lock(&self.inner);
-        // A closed mailbox means that this connection has ended, as when a newer one has replaced it. Check
-        // that under the lock. Otherwise these calls could be logged after the new connection has looked for
-        // the client's earlier calls, and it would miss them.
+        // The mailbox is closed if this connection has ended, as when a newer one has replaced it. Check that
+        // under the lock. Otherwise the newer connection could look for the client's earlier calls just
+        // before these calls are logged, and would miss them.
         if mailbox.is_closed() {
+            // On a connection, this error tells the client to connect again.
             return Err(CallError::Recovering);
         }
         inner.check(inputs.len(), Some(arrived), self.processed())?;
@@ -308,6 +309,7 @@ impl<R> Gate<R> {
         // The mailbox is closed if a newer connection of this client has replaced this one. That newer
         // connection may have opened the session already.
         if mailbox.is_closed() {
+            // This error tells the caller to try to connect again, even if the service isn't recovering.
             return Err(CallError::Recovering);
         }
         inner.check(1, Some(arrived), self.processed())?;
@@ -343,7 +345,7 @@ fn receipt_for_retry(
     match last {
         // The receipt of a later call will do, because a failure that loses a call loses all later ones too.
         Some(last) if last.sequence() >= sequence && !last.is_lost() => Ok(last.clone()),
-        // An empty batch publishes nothing, and only yields a receipt.
+        // `last` is missing, too old or lost. An empty batch publishes nothing, and yields a fresh receipt.
         _ => log.try_publish_batch([]),
     }
 }
@@ -357,16 +359,16 @@ fn publish_with_hash<'a>(
     previous_time: &mut SystemTime,
     call: impl Iterator<Item = Message<'a>> + Clone,
 ) -> Result<Receipt, PublishError> {
-    // Give each call a different time from the previous one. If consecutive events have the same time, and
-    // ids such as `a` and `a/1`, the log reads them as one batch. Here they would be two separate calls.
+    // The log takes consecutive events for one request if they have the same time, and ids such as `a` and
+    // `a/1`. Two separate calls can have such ids, so give each call another time than the previous call.
     let time = now_other_than(*previous_time);
     let hashed_call = call.clone().map(|event| {
         // Set the id on the event itself. Publishing with an `IdempotencyKey` would overwrite `version`,
         // which must hold the hash.
         let event = event.id(id).time(time);
-        // The log ignores `version` when it compares a retry with the first call. It does compare the payload
-        // and the text fields. A leader of an earlier release adds no hash to a retry, so with the hash in
-        // one of those, it would refuse even an exact retry.
+        // The hash goes into `version`, which the log ignores when it compares a retry with the first call.
+        // A leader of an earlier release adds no hash to a retry. If the hash were in the payload or a text
+        // field, which are compared, such a leader would refuse even an exact retry.
         event.version(hash)
     });
     let receipt = log.try_publish_batch(hashed_call)?;

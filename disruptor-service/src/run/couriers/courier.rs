@@ -60,7 +60,7 @@ pub(crate) fn resume<D: Declaration>(shared: &Shared<D>, target: &str) -> Result
     // Get the receiver's position. `confirm` also proves that both the sender and the receiver still lead.
     let old_position = courier.confirm().map_err(rejected)?;
     // A channel has halted only if the receiver's position doesn't fit the outbox.
-    let fits_outbox = courier.find(old_position).is_ok();
+    let fits_outbox = courier.check_fit(old_position).is_ok();
     if fits_outbox {
         return Err(rejected(format!("the channel to `{target}` hasn't halted")));
     }
@@ -68,7 +68,7 @@ pub(crate) fn resume<D: Declaration>(shared: &Shared<D>, target: &str) -> Result
     // just after them. The receiver moves it only if it is still at `old_position`.
     let resume_at = courier.outbox(|outbox| outbox.resume_at(old_position));
     let new_position = courier.ask(Action::Resume { from: old_position, to: resume_at }).map_err(rejected)?;
-    if let Err(mismatch) = courier.find(new_position) {
+    if let Err(mismatch) = courier.check_fit(new_position) {
         return Err(rejected(format!("the receiver has changed meanwhile, so try again: {mismatch}")));
     }
     // Clear the halt, and wake the channel's own thread, which then continues to deliver.
@@ -124,7 +124,7 @@ impl<D: Declaration> Courier<'_, D> {
     /// Reports the receiver's position: as a delivery if it fits the outbox, and otherwise as a halt. Then
     /// waits for more work, for at most `IDLE_INTERVAL`.
     fn report_and_wait(&self, position: Position) -> LastSeen {
-        match self.find(position) {
+        match self.check_fit(position) {
             Ok(()) => {
                 self.note_delivery(position);
                 let has_undelivered = || self.outbox(Outbox::end) != position;
@@ -141,21 +141,21 @@ impl<D: Declaration> Courier<'_, D> {
         }
     }
 
-    /// Delivers the next batch, and returns the receiver's new position. A position that would halt the
-    /// channel is confirmed first.
+    /// Delivers the next batch, and returns the receiver's new position. The caller halts the channel if that
+    /// position doesn't fit the outbox, so such a position is first checked again with `confirm`.
     fn deliver_and_check(&self, last_seen: LastSeen) -> Answer {
         let position = match last_seen {
             LastSeen::Fits(start) => self.deliver_from(start)?,
             LastSeen::Unknown | LastSeen::HaltedAt(_) => self.ask_position_and_deliver()?,
         };
-        let fits_outbox = self.find(position).is_ok();
+        let fits_outbox = self.check_fit(position).is_ok();
         // If the channel has already halted at this position, the position was confirmed then.
         let has_halted_there = last_seen == LastSeen::HaltedAt(position);
         if fits_outbox || has_halted_there {
             return Ok(position);
         }
-        // The position doesn't fit. That may only mean that the sender or the receiver is a former leader
-        // with outdated state. So before the channel halts, both must prove that they still lead.
+        // The position doesn't fit, but perhaps nothing is lost: the sender or the receiver might be a former
+        // leader with outdated state. So before the channel halts, both must prove that they still lead.
         self.confirm()
     }
 
@@ -217,7 +217,7 @@ impl<D: Declaration> Courier<'_, D> {
 
     /// Fails unless the receiver's position is a place in this channel's outbox, from which delivery can
     /// continue.
-    fn find(&self, receiver: Position) -> Result<(), Mismatch> {
+    fn check_fit(&self, receiver: Position) -> Result<(), Mismatch> {
         self.outbox(|outbox| outbox.find(receiver)).map(drop)
     }
 

@@ -136,8 +136,8 @@ impl<'a> Probe<'a> {
         visitor.visit_seq(self.enter("fields", positions, name)?)
     }
 
-    /// Visits a struct. If the path leads into a field, the visitor gets only that field, as a map. Otherwise
-    /// it gets all fields in order.
+    /// Visits a struct. If the path leads into a field, the visitor gets a map with only that field, and no
+    /// value is made up. If the struct is off the path, the visitor gets made-up values for all fields.
     fn fields<'de, V: Visitor<'de>>(
         self,
         fields: &[&str],
@@ -338,7 +338,8 @@ impl<'de> MapAccess<'de> for Entries<'_> {
             // No key is made first, because the key's type might reject it.
             value.deserialize(self.0.part(VALUE_PART))?;
         }
-        // A successful probe returns its description as an error. Getting here means that it has found none.
+        // A probe that reaches the end of the path fails with a description, which `?` has returned above.
+        // Here the key or value was deserialized without an error, so there is no description.
         Err(Node::unknown())
     }
 }
