@@ -248,7 +248,7 @@ impl Tracker {
         }
     }
 
-    /// Updates `stalled_since` for a new reading. Progress ends a stall, and waiting events begin one.
+    /// Updates `stalled_since` for a new reading. Progress or an empty backlog ends a stall.
     fn track_stall(&mut self, reading: &Reading, now: Instant) {
         if reading.position != self.last.reading.position {
             // The position has moved. End the stall, and reset what is tracked for each position.
@@ -264,6 +264,7 @@ impl Tracker {
         if reading.waiting == 0 {
             self.stalled_since = None;
         } else if self.stalled_since.is_none() {
+            // Start the clock whenever events wait, even right after progress. The next progress resets it.
             self.stalled_since = Some(now);
         }
     }

@@ -41,6 +41,7 @@ impl Cache {
             if self.records.len() <= MAX_RECORDS && bytes <= MAX_BYTES && self.memory.try_resize(bytes) {
                 return;
             }
+            // The loop ends at the latest when the cache is empty, because shrinking always succeeds.
             self.records.pop_front();
         }
     }
@@ -72,9 +73,9 @@ impl Recent {
     pub(super) fn take(&self, from: u32, to: u32, count: u64) -> Option<Vec<Stored>> {
         let mut cache = lock(&self.cache);
         let last = cache.records.iter().rposition(|it| it.stamp.checksum() == Some(to))?;
-        // The cache may have records that JetStream has rejected, but none of them can be in the chain. The
-        // caller has `to` from the leader, which announces a record only once JetStream has accepted it. And
-        // each checksum also covers all earlier records.
+        // The cache may have records that JetStream has rejected, but the chain can't. JetStream has accepted
+        // the record `to`, because the caller has `to` from the leader, which announces only accepted
+        // records. And a checksum covers all earlier records too, so `to` determines the whole chain.
         let chain = find_chain(cache.records.drain(..=last), from, to);
         // Give back the memory of the records that have left.
         cache.fit();

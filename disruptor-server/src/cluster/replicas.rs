@@ -43,8 +43,8 @@ impl Cluster {
         let hosted = self.pipelines.get(name);
         let mut replicas = lock(&self.replicas);
         let replica = replicas.get_mut(name)?;
-        // The flag reaches the list through this record. It keeps an empty replica from starting a new
-        // history.
+        // A round merges `has_events` from this record into the list. An empty replica on another server then
+        // knows that it must wait for the events, and must not start the stream again from nothing.
         replica.record.listing.has_events |= hosted.is_some_and(|it| it.pipeline.stream().committed() > 0);
         Some(replica.record.clone())
     }
@@ -101,9 +101,9 @@ impl Cluster {
         replica.replication.is_some()
     }
 
-    /// Starts the replication of a replica that has none, and stores it in the replica. `has_led` says
-    /// whether this server led the pipeline until it was stopped for a restart.
-    fn start_replica(&self, name: &str, listing: &Listing, has_led: bool) -> Result<(), Refusal> {
+    /// Starts the replication of a replica that has none, and stores the handle in the replica. `was_leader`
+    /// is true if `follow` has just stopped the replication for a new definition while this server led.
+    fn start_replica(&self, name: &str, listing: &Listing, was_leader: bool) -> Result<(), Refusal> {
         // An earlier replication thread may still use the directory.
         self.halt(name, Duration::ZERO)?;
         // The new thread owns `alive`, so the weak reference tells when that thread has exited.
@@ -118,7 +118,7 @@ impl Cluster {
                 return Ok(());
             }
         };
-        if has_led {
+        if was_leader {
             // Ask for the leadership back. Servers on NATS, and those of an earlier release, don't wait for a
             // restarting leader, and may have taken over.
             replication.ask_to_lead(HANDOVER_TIMEOUT);
@@ -210,6 +210,7 @@ impl Cluster {
         self.pipelines.assert_changes_locked();
         self.backend().put_tombstone(name, id)?;
         lock(&self.tombstones).add([(name.to_owned(), id)]);
+        // This server may have no replica with this name, or one of another pipeline, which must stay.
         if self.record(name).is_some_and(|own| own.listing.id == id) {
             if let Some(hosted) = self.pipelines.get(name) {
                 // Mark the deletion before the stream closes, so that its readers can tell why it has closed.

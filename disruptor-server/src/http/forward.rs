@@ -107,11 +107,12 @@ pub(super) enum Detour {
 pub(super) async fn detour(app: &App, method: &Method, uri: &Uri, headers: &HeaderMap) -> Option<Detour> {
     let cluster = app.cluster.as_ref()?;
     let (rule, name) = RULES.find(method, uri.path()).ok()?;
+    // `name` is the pipeline in the path. Any server serves a route without one.
     let name = &*name?;
-    // `name` is the pipeline in the path. A route without one has returned `None` above.
     if !needs_leader(rule.served_by, cluster, name) {
         return None;
     }
+    // The stages of a service's outputs run on the service's leader, so requests about them go there.
     let service = service_in_charge(rule.served_by, app, name);
     let led_pipeline = service.as_deref().unwrap_or(name);
     // A WebSocket to a service is opened with GET, but it can carry calls, so it doesn't count as a read.
@@ -119,7 +120,7 @@ pub(super) async fn detour(app: &App, method: &Method, uri: &Uri, headers: &Head
     let leader = match Leader::find(app, led_pipeline, headers).await {
         Ok(Some(leader)) => leader,
         Ok(None) => return None,
-        // If the request can't be sent to a leader, this server answers a read itself.
+        // No leader is known, or the request was forwarded once already. This server answers a read itself.
         Err(_) if is_read => return None,
         Err(failure) => return Some(Detour::Respond(failure.into_response())),
     };
@@ -150,13 +151,13 @@ fn service_in_charge(served_by: ServedBy, app: &App, pipeline: &str) -> Option<S
     }
 }
 
-/// Whether a request may be redirected to the leader, instead of being forwarded. `ServedBy` has the reasons.
+/// Whether a request may be redirected to the leader, instead of being forwarded.
 fn can_redirect(served_by: ServedBy, is_read: bool, headers: &HeaderMap) -> bool {
     match served_by {
         ServedBy::Any | ServedBy::Leader | ServedBy::LeaderIfAny => true,
         // A browser, which sends `Origin`, can't follow the redirect of a WebSocket.
         ServedBy::Connection => !headers.contains_key(ORIGIN),
-        // The routes of a pipeline's stages and consumer groups.
+        // On the routes of a pipeline's stages and consumer groups, only writes are redirected.
         ServedBy::Stages => !is_read,
         // The routes of dead letters, which each server may number differently.
         ServedBy::StagesWithoutRedirect => false,
@@ -275,7 +276,8 @@ impl Leader {
         let outcome = wait_for_response(sent, &node, &mut abandoned).await;
         let response = match outcome {
             Ok(response) => response,
-            Err(failure) => return Err(leader.after_failover(failure).await),
+            // The leader may have crashed. Delay the error briefly, so that a retry can find a new leader.
+            Err(failure) => return Err(leader.wait_for_successor(failure).await),
         };
 
         if response.status() == StatusCode::TEMPORARY_REDIRECT {
@@ -321,7 +323,7 @@ impl Leader {
 
     /// Waits briefly for another server to take over, because the leader may have crashed, and then returns
     /// `failure`. If there is a new leader by then, the error tells the client to retry at once.
-    async fn after_failover(&self, failure: ApiError) -> ApiError {
+    async fn wait_for_successor(&self, failure: ApiError) -> ApiError {
         let has_successor = || {
             let leader = self.cluster.status(&self.pipeline).and_then(|status| status.leader);
             leader.is_some_and(|leader| leader != self.node) && self.cluster.is_available(&self.pipeline)
@@ -460,7 +462,7 @@ async fn pass_back(
         };
         Body::from(whole.to_bytes())
     } else {
-        Streamed { lines: body.into_data_stream(), abandoned, node }.into_body()
+        Streamed { chunks: body.into_data_stream(), abandoned, node }.into_body()
     };
     let mut response = Response::new(body);
     *response.status_mut() = status;
@@ -470,33 +472,33 @@ async fn pass_back(
 
 /// A leader's response of unknown length, such as the acks for NDJSON.
 struct Streamed {
-    lines: BodyDataStream<Incoming>,
+    chunks: BodyDataStream<Incoming>,
     abandoned: BoxFuture<'static, &'static str>,
     node: String,
 }
 
 impl Streamed {
-    /// Passes the leader's lines on. As on the leader, an error is reported as the last line.
+    /// Passes the leader's body on, chunk by chunk. As on the leader, an error is reported as the last line.
     fn into_body(self) -> Body {
         // The state becomes `None` after an error, so that the body ends.
         Body::from_stream(futures_util::stream::unfold(Some(self), async |streamed| {
             let mut streamed = streamed?;
-            let next = streamed.next_line().await?;
-            let (line, rest) = match next {
-                Ok(line) => (line, Some(streamed)),
+            let next = streamed.next_chunk().await?;
+            let (chunk, next_state) = match next {
+                Ok(chunk) => (chunk, Some(streamed)),
                 Err(reason) => (Bytes::from(unanswered(&streamed.node, &reason).to_line()), None),
             };
-            Some((Ok::<_, Infallible>(line), rest))
+            Some((Ok::<_, Infallible>(chunk), next_state))
         }))
     }
 
     /// Waits for the next chunk of the leader's body, or for the reason why none will come. The chunk is
     /// returned as it arrives, and isn't split into lines. Returns `None` at the regular end of the response.
-    async fn next_line(&mut self) -> Option<Result<Bytes, String>> {
+    async fn next_chunk(&mut self) -> Option<Result<Bytes, String>> {
         tokio::select! {
             biased;
             reason = &mut self.abandoned => Some(Err(reason.to_owned())),
-            next = self.lines.next() => next.map(|line| line.map_err(|error| cause(&error))),
+            next = self.chunks.next() => next.map(|chunk| chunk.map_err(|error| cause(&error))),
         }
     }
 }

@@ -138,9 +138,13 @@ impl Stage {
                 }
                 self.call_handler(event)
             }
+            // An upstream filter has dropped the event.
             Passage::Stopped(_) => Ok(Taken::Skipped),
+            // This stage was told to stop while the filters and maps ran.
             Passage::Interrupted => Ok(Taken::Deferred),
             Passage::Failed(stage, reason) => Err(self.upstream_failure(&event, stage, &reason, is_replay)),
+            // A filter or map needs more memory than this server's budget allows. The event might pass on
+            // another server, so halt, and don't make it a dead letter.
             Passage::TooLarge(stage, reason) => {
                 let stage = self.view.name(stage);
                 let sequence = event.sequence;
@@ -159,8 +163,8 @@ impl Stage {
             correlation = event.correlation(),
         );
         let handler = self.handler.as_mut().expect(STARTED);
-        // The handler may have filters of its own, whose limits depend on the event's size as it was
-        // published. They see only the mapped event, so tell them that size.
+        // The handler may have filters of its own. Their limits depend on the event's size as it was
+        // published, but the handler gets only the mapped event. So tell those filters the published size.
         if self.view.has_maps() {
             for view in handler.views() {
                 view.set_published_bytes(event.payload().len());
@@ -180,8 +184,10 @@ impl Stage {
     }
 
     /// Reserves memory for the handler's copy of an event, and counts it in `batch_bytes`. Returns false if
-    /// the memory isn't available at once. The event must then wait for the next batch. If the batch is
-    /// empty, this first blocks until it has the memory for that next batch, or the stage is told to stop.
+    /// the memory isn't available at once. The caller must then defer the event to the next batch.
+    ///
+    /// If even an empty batch has no room, this blocks until the memory is reserved, or the stage is told to
+    /// stop. It returns false even then, because it might have freed the result of the maps.
     #[inline]
     fn make_room(&mut self, event_bytes: usize, stopper: &Stopper) -> bool {
         let needed = self.batch_bytes + event_bytes + EVENT_OVERHEAD_BYTES;
@@ -192,7 +198,7 @@ impl Stage {
         // The event will be delivered and mapped again, so the result of the maps isn't needed now.
         self.view.free_large_result();
         if self.batch_bytes == 0 {
-            // Not even an empty batch has room. Wait for the memory now, so that the event fits next time.
+            // Wait for the memory now, so that the event fits next time.
             self.wait_to_reserve(needed, stopper);
         }
         false
@@ -316,9 +322,8 @@ impl Task for Worker {
     fn save(&self) -> Option<Vec<u8>> {
         let handler = self.stage.handler.as_ref()?;
         if !self.has_state {
-            // A stage that began without state may have some by now, so the supervisor calls `save` before
-            // each of its batches. That is too often to write a crash marker, so this uses `attribute`, which
-            // writes none, instead of `perform`.
+            // The handler had no state at its start, but might have some by now. To find out, the supervisor
+            // calls `save` for every batch. That is too often to write a crash marker, so use `attribute`.
             return self.guard.attribute(Activity::Save, || handler.save());
         }
         let Ok(state) = self.guard.perform(Activity::Save, &self.stopper, || Ok(handler.save())) else {
@@ -349,8 +354,8 @@ impl Task for Worker {
 
     fn take(&mut self, event: Event<'_>, is_replay: bool) -> Result<Taken, Failure> {
         if !is_replay && self.stage.batch.is_none() {
-            // A new batch begins. Only the leader's stages may cause effects, so check that this server still
-            // leads.
+            // This is the batch's first event that isn't replayed. Only the leader's stages may cause
+            // effects, so check that this server still leads.
             self.lease.check()?;
         }
         let taken = self.take_guarded(event, is_replay)?;

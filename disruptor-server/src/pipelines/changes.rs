@@ -25,12 +25,14 @@ use crate::util::if_there;
 const REOPEN_TIMEOUT: Duration = Duration::from_secs(5);
 const REOPEN_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Makes a pipeline's directories and its definition durable. An earlier creation, restore or change may have
-/// created them and ended before the sync, and the next attempt syncs only what it creates itself.
+/// Makes the names of a pipeline's directories and of its definition durable. An earlier creation, restore or
+/// change may have created them, and ended before it synced them. Without this call they would stay unsynced,
+/// because the next attempt syncs only what it creates itself.
 pub(super) fn sync_unfinished(directory: &Path) -> Result<(), Vec<Problem>> {
     let stream = directory.join(STREAM);
     for path in [directory, stream.as_path(), stream.join("journal").as_path()] {
-        // Syncing a parent makes all names in it durable. The definition has the same parent as `stream`.
+        // Syncing a parent makes all names in it durable. So the sync for `stream` also covers the
+        // definition, which is in the same directory.
         if_there(files::sync_parent(path))
             .map_err(|error| vec![file_failed(&format!("cannot create {}", path.display()), &error)])?;
     }
@@ -72,6 +74,8 @@ impl Pipelines {
         if let Some(stored) = self.open_after_failure(&definition.name, &directory)? {
             return Ok(Created::existing(stored, &definition));
         }
+        // `create_new` checks that pipelines don't publish to each other in a cycle. That check sees only
+        // open pipelines, so open the others if necessary.
         self.prepare_cycle_check(&definition);
         self.create_new(definition).map(Created::New)
     }
@@ -195,6 +199,8 @@ impl Pipelines {
     ) -> Result<Arc<Hosted>, Refusal> {
         Pipeline::validate(new, &self.kinds())?;
         self.capacity.check(new, Some(old)).map_err(Refusal::NoRoom)?;
+        // `reopen_local` checks that pipelines don't publish to each other in a cycle. That check sees only
+        // open pipelines, so open the others if necessary.
         self.prepare_cycle_check(new);
         self.close_local(known, limit)?;
         self.reopen_local(new).map_err(|problems| {
@@ -286,18 +292,17 @@ impl Pipelines {
             drop(one_at_a_time);
             return cluster.delete(name);
         }
-        // While the server starts, the pipeline may still be waiting to be opened. `take_out` finds only open
-        // pipelines.
+        // Open the pipeline first, because `take_out` finds only open ones. While the server starts, the
+        // pipeline may still be waiting to be opened.
         self.open_on_demand(name);
         let removed = self.take_out(name);
         match removed {
             Some(hosted) => {
-                // Set this flag before the stream closes, so that readers can tell that the pipeline was
-                // deleted.
+                // Mark the deletion before the stream closes, so that its readers can tell why it has closed.
                 hosted.deletion.begin();
                 hosted.drop_publishers();
                 if let Err(problem) = hosted.pipeline.remove() {
-                    // The failure keeps the pipeline known, so that the request can be repeated.
+                    // Record a failure, so that a repeated request finds the pipeline in the next match arm.
                     self.fail(name, vec![problem.clone()]);
                     return Err(Refusal::Failed(problem));
                 }

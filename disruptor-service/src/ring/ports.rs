@@ -377,9 +377,9 @@ impl Ports {
 
     /// Returns the log entries for at most `max_calls` of the scheduled calls that are due by `until`.
     ///
-    /// Each worker lists its due calls in an offer, and this function consumes the offers. It returns `None`
-    /// while a worker with due calls has no offer for `until`, or made it before handling all entries below
-    /// `next`. It also returns `None` if no call can be logged yet.
+    /// Every worker with due calls must first have made an offer for `until`, after handling all entries
+    /// below `next`. Until then, this returns `None`. Otherwise it consumes the offers, and returns `None` if
+    /// no call can be logged yet, as when a plain timer must fire first.
     pub(crate) fn take_due_calls(
         &self,
         until: u64,
@@ -407,8 +407,8 @@ impl Ports {
                     calls.extend(offer.calls);
                     offer.later
                 }
-                // The worker has no offer, or has no due call, in which case any offer is discarded. So none
-                // of its calls is listed, not even the first.
+                // No call is taken from this worker, so its very first call is unlisted. An offer from a
+                // worker without due calls is discarded.
                 _ => port.due().call,
             };
             others_due_at = others_due_at.min(first_unlisted_call_at);
@@ -442,7 +442,8 @@ impl Ports {
         if earliest_due == NEVER {
             return false;
         }
-        // Several workers may have a call with that due time.
+        // Several workers may have a call that is due at `earliest_due`. If only a plain timer is due then,
+        // no worker matches.
         let mut earliest_workers = self.workers.iter().filter(|port| port.due().call == earliest_due);
         earliest_workers.any(|port| port.first_timer.get() == timer.cast_signed())
     }

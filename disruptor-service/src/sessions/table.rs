@@ -312,12 +312,12 @@ impl Sessions {
         record.bytes += message.bytes();
         self.bytes += message.bytes();
         record.messages.push_back(message);
-        // `release` wakes the connections of the `touched` sessions. It doesn't mind duplicates, so this
-        // check only avoids the consecutive ones.
+        // List the session, so that `release` finds its connection to wake. Duplicates do no harm, so only
+        // the last element is compared.
         if self.touched.last() != Some(&session) {
             self.touched.push(session);
         }
-        self.check_backlog(session);
+        self.mark_closing_on_overflow(session);
     }
 
     /// Changes a session's presence, and updates the leader's `deadlines`, the times at which sessions must
@@ -352,7 +352,7 @@ impl Sessions {
     }
 
     /// Marks the session as closing if its unacknowledged messages take too much memory.
-    fn check_backlog(&mut self, session: Session) {
+    fn mark_closing_on_overflow(&mut self, session: Session) {
         if self.records[&session].bytes > MAX_SESSION_BYTES {
             self.condemn(session, CloseReason::Overflow);
         }
@@ -382,8 +382,9 @@ impl Sessions {
     /// Reverses [`encode`](Self::encode), for a snapshot of the entries below `next`.
     pub(crate) fn decode(bytes: &[u8], next: Sequence) -> Option<Self> {
         let mut fields = Fields(bytes);
-        // An empty encoding lacks even this count.
+        // `bytes` is empty if there was no session and no dropped message.
         let dropped = fields.u64().unwrap_or(0);
+        // `released: next` lets connections send all the messages in the snapshot.
         let mut sessions = Self { dropped, released: next, ..Self::default() };
         while !fields.0.is_empty() {
             let (session, record) = Record::decode(&mut fields)?;

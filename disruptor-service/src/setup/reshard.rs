@@ -131,16 +131,17 @@ fn convert<S: State>(
 ) -> Result<Vec<Vec<u8>>, String> {
     let new = vec![NewWorker { state: initial.clone(), timers: Timers::default() }; new_workers];
     let mut workers = Workers { new, timers: Timers::default(), collision: None };
-    let mut most_ids = 0;
+    // `ids` is a worker's counter for `Context::next_id`.
+    let mut highest_counter = 0;
     for bytes in saved {
         let old = WorkerState::decode(bytes)?;
-        most_ids = most_ids.max(old.ids);
+        highest_counter = highest_counter.max(old.ids);
         move_old_worker(old, initial, &mut workers, divide)?;
     }
-    // `ids` is a worker's counter for `Context::next_id`. All new workers get the same counter, which is high
-    // enough that no id is issued twice.
-    let ids = new_id_counter(most_ids, saved.len(), new_workers);
-    workers.new.into_iter().map(|worker| worker.encode(ids)).collect()
+    // All new workers get the same counter, which is high enough that no id is issued twice.
+    let old_workers = saved.len();
+    let new_counter = new_id_counter(highest_counter, old_workers, new_workers);
+    workers.new.into_iter().map(|worker| worker.encode(new_counter)).collect()
 }
 
 /// Loads one old worker's state, and lets `divide` move that state and the timers to the new `workers`.

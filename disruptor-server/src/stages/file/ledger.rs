@@ -132,10 +132,12 @@ impl Ledger {
         ledger.entries = ledger.own_entries(is_in_stream)?;
         ledger.forget_missing()?;
         ledger.save()?;
-        // The ledger is outside that directory if a replicated pipeline's stage has a configured `directory`.
+        // The ledger is in the pipeline's directory, `home`, unless the pipeline is replicated and the stage
+        // has a configured `directory`. Then the ledger is beside the stage's files, where the next leader
+        // may need it.
         let is_in_pipeline_directory = ledger.location.ledger.starts_with(&ledger.location.home);
         if is_in_pipeline_directory {
-            // The witness is an empty file. If the ledger goes missing, it shows that there was one.
+            // The witness is an empty file, by which `candidates` tells a lost ledger from one never written.
             files::add_witness(&ledger.location.ledger);
         }
         Ok(ledger)

@@ -96,8 +96,8 @@ pub(super) struct Socket {
 
 impl Socket {
     pub(super) async fn new(stream: Upgraded, peer: &Peer) -> Self {
-        // With a write buffer size of 0, the library tries to write each fragment at once. Its maximum leaves
-        // room for one fragment of the largest size, plus control frames.
+        // With a `write_buffer_size` of 0, the library tries to write each fragment immediately.
+        // `max_write_buffer_size` leaves room for one fragment of the largest size, plus control frames.
         let config = WebSocketConfig::default()
             .read_buffer_size(READ_BYTES)
             .write_buffer_size(0)
@@ -227,11 +227,12 @@ impl Socket {
     /// Sends the outgoing frames. A large message is sent in fragments, because the library's buffer never
     /// shrinks.
     pub(super) fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<Result<(), End>> {
+        // There is a backlog until `outgoing` is empty, and its last fragment is flushed too.
         while self.backlog().is_some() {
             // Flush the previous fragment and any pongs, so that the library's buffer is empty for the next.
             ready!(self.stream.poll_flush_unpin(context)).map_err(|_| End::Gone)?;
             self.is_flushed = true;
-            // `backlog` shows this count as the client's progress.
+            // A completed flush is the client's progress, which `backlog` reports with this count.
             self.fragments += 1;
             if !self.outgoing.is_empty() {
                 self.start_fragment()?;
