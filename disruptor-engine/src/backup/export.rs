@@ -52,7 +52,8 @@ impl State {
     /// # Errors
     /// Fails like [`Stream::first_sequence`].
     pub fn of(stream: &Stream) -> Result<Self, Error> {
-        // Read `first` before any position, so that retention can't have moved it past those positions.
+        // Read `first` now, before the iterator reads the positions. If it were read later, retention could
+        // have moved it past a copied position.
         let first = stream.first_sequence()?;
         let core = Arc::clone(stream.core());
         let mut states = core.consumers.all();
@@ -60,12 +61,12 @@ impl State {
         // commits the events (`Options::commit_after`). The retention note has the leader's decision on which
         // events to keep.
         states.retain(|named| !core.is_confirmer(named) && named.name != RETENTION_NOTE);
-        // Downstream positions are read first, so that no copied position is ahead of an upstream one. The
-        // list is reversed, because it is read from its end.
+        // Consumers keep moving during the export. Downstream positions are read first, so that none ends up
+        // ahead of an upstream position in the copy. The list is reversed, because it is read from its end.
         let mut positions = downstream_first(states.clone());
         positions.reverse();
-        // Export only the timers that were set by events below `first`. The copy finds all others in its
-        // events.
+        // Export only the timers whose events retention has removed. The events of all other timers are in
+        // the copy.
         Ok(Self { timers: core.timers.before(first), core, first, states, positions, groups: HashMap::new() })
     }
 
@@ -139,6 +140,7 @@ impl State {
         }
         let max_position = self.max_position(named)?;
         let max_bytes = usize::MAX;
+        // A note, or a consumer that has never started, has no position to export.
         let (outcomes, position) = named.export(self.first, max_position, max_bytes)?;
         let consumer = named.name.clone();
         // The copy gets only committed events, so no position may be beyond them.
@@ -174,9 +176,10 @@ impl Iterator for State {
 
 /// Sorts consumers so that each comes before its upstream consumers.
 fn downstream_first(mut remaining: Vec<Arc<Named>>) -> Vec<Arc<Named>> {
-    // A consumer that isn't running may be downstream of any running one, so it must come first. `is_read`
-    // is true for the running ones, and false sorts first.
-    remaining.sort_by_cached_key(|named| named.is_read());
+    // Put the consumers that aren't running first, since each might be downstream of any running one. The
+    // rounds below keep that order within each round.
+    let is_running = |named: &Arc<Named>| named.is_read();
+    remaining.sort_by_cached_key(is_running);
     let mut sorted = Vec::new();
     // Each round takes the consumers that aren't upstream of any remaining one.
     while !remaining.is_empty() {

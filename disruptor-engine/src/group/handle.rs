@@ -215,15 +215,15 @@ impl Group {
         let pull = self.lease_chosen(max, choose)?;
         // The first round has set the lease, or its error was returned above.
         let mut pulled = Pulled { lease: pull.lease.unwrap_or(0), offers: pull.taken };
-        // After a crash, the group must still know which events it has delivered. Try to replace the lease
-        // with a *range lease*, whose number encodes the range of its events. The worker then proves the
-        // delivery by presenting that number. With any other lease, the group's state must be saved first.
+        // The group must recognise this delivery even after a crash, which normally takes a save now. A
+        // *range lease* avoids that save: its number encodes the range of its events, so the worker proves
+        // the delivery by presenting the number. `lease_range` switches to such a lease if it can.
         let range_lease = self.0.lease_range(pulled.lease, &pulled.offers);
         pulled.lease = range_lease.unwrap_or(pulled.lease);
         let must_save_delivery = range_lease.is_none() && !pulled.is_empty();
-        // Another thread may have saved the state while `choose` ran, with the declined events still leased.
-        // Then save again. Otherwise, after a restart, those events would block their keys until `ack_wait`
-        // is over, and lose an attempt.
+        // If another thread saved the state while `choose` ran, that save shows the declined events as
+        // leased, and must be replaced. A restart from it would cost those events an attempt, and block their
+        // keys until `ack_wait` is over.
         let must_correct_save = pull.declined_version.is_some_and(|version| self.0.may_have_saved(version));
         if !must_save_delivery && !must_correct_save {
             return Ok(pulled);
@@ -253,6 +253,7 @@ impl Group {
                 // persists.
                 Err(_) => break,
             };
+            // `is_ready` says whether the group may have more events to lease now.
             let goes_on =
                 pull.wants_another_round(&declined) && self.is_ready() && began.elapsed() < MAX_PULL_TIME;
             if !goes_on {
@@ -270,23 +271,25 @@ impl Group {
         choose: &mut dyn FnMut(&Event<'_>, u32) -> PullChoice,
     ) -> Result<Declined, GroupError> {
         let mut offers = Vec::new();
-        let mut leased_version = 0;
-        let offered = self.0.change(|state| {
+        let mut version_after_leasing = 0;
+        let leasing_result = self.0.change(|state| {
             let lease = *pull.lease.get_or_insert_with(|| state.new_lease());
-            let offered = state.offer(lease, pull.max - pull.taken.len(), &mut offers);
-            leased_version = state.version;
-            offered
+            let result = state.offer(lease, pull.max - pull.taken.len(), &mut offers);
+            version_after_leasing = state.version;
+            result
         });
-        // Events may have been leased before an error, so they are dealt with before the error is returned.
+        // `offer` can fail after it has leased some events. So handle `offers` first, and check
+        // `leasing_result` only at the end.
         let declined = choose_among(offers, choose, &mut pull.taken);
         if declined.has_events() {
-            pull.declined_version.get_or_insert(leased_version);
+            // `pull_with` checks whether a save has recorded these events as leased.
+            pull.declined_version.get_or_insert(version_after_leasing);
         }
         // `take_back` finishes the skipped events, and leaves those after a `Stop` for a later pull. A pull
         // without a lease has no events to take back, so the 0 is never used.
         self.0.take_back(pull.lease.unwrap_or(0), &declined.returned);
-        let dead_lettered = self.0.fail(pull.lease, &declined.failed);
-        offered.and(dead_lettered)?;
+        let dead_letter_result = self.0.fail(pull.lease, &declined.failed);
+        leasing_result.and(dead_letter_result)?;
         Ok(declined)
     }
 

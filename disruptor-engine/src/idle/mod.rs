@@ -116,7 +116,7 @@ impl IdlePolicy {
     /// when the stream went idle, or `None` if the stream has never been active.
     ///
     /// Returns `Full` if too many streams are active or waking, so that the caller tries again. Returns
-    /// `Unavailable` once no active stream has made room for `ADMISSION_TIMEOUT`.
+    /// `Unavailable` once `ADMISSION_TIMEOUT` has passed without any active stream making room.
     pub(crate) fn admit(
         &self,
         idle_since: Option<Instant>,
@@ -138,8 +138,8 @@ impl IdlePolicy {
         }
         admission.active += 1;
         admission.waking += 1;
-        // A stream that wakes again so soon gets events regularly. It keeps its full timeout in a crowd of
-        // active streams, unless they exceed half of the limit or memory is scarce.
+        // A stream that was idle for less than the timeout counts as getting events regularly. While many
+        // streams are active, it isn't made to go idle early as readily as the others (see `is_crowded`).
         let is_regular = idle_since.is_some_and(|since| since.elapsed() < self.0.timeout);
         Ok(Permit { policy: self.clone(), memory: memory.clone(), is_regular, is_waking: true })
     }

@@ -49,12 +49,13 @@ impl StreamCore {
     /// Announces that nothing more will be written, and then that nothing more will be committed. In between,
     /// a stream without a write-ahead log waits for its last commits. The journal's thread must have exited.
     pub(super) fn end(&self) {
-        // `unwritten` exists only if the stream has a write-ahead log, such as Raft's. That log's commits
-        // check `has_written` under this lock. So each commit either ends before the flag is set, or fails.
-        let commits = self.unwritten.as_ref().map(|unwritten| unwritten.lock_commits());
+        // The flag `has_written` means that writing has stopped for good. `unwritten` exists only if the
+        // stream has a write-ahead log, such as Raft's. That log's commits check the flag under this lock, so
+        // each commit either ends before the flag is set, or fails.
+        let commit_lock = self.unwritten.as_ref().map(|unwritten| unwritten.lock_commits());
         // Release: pairs with the Acquire in `has_written`.
         self.has_written.store(true, Ordering::Release);
-        drop(commits);
+        drop(commit_lock);
         self.signal.wake_readers();
         // A write-ahead log commits the events itself, so there is no consumer to wait for.
         let has_write_ahead_log = self.unwritten.is_some();

@@ -173,8 +173,8 @@ impl<T: Task> Supervisor<T> {
         }
         match taken {
             Taken::Passed => tally.counts.passed += 1,
-            // The stored counts include a skipped event among the filtered ones. But it wasn't meant for this
-            // task, so it isn't added to `withheld`.
+            // The stored counts include a skipped event among the filtered ones. `withheld`, which the status
+            // shows, counts only the events that were meant for this task.
             Taken::Skipped => tally.counts.filtered += 1,
             Taken::Filtered => {
                 tally.counts.filtered += 1;
@@ -290,8 +290,9 @@ impl<T: Task> Supervisor<T> {
         // Record which event to blame, in case the task fails now.
         self.batch.suspect = match self.batch.taken {
             0 => Suspect::Event(sequence),
-            // Earlier events of the batch may be the cause. `Among` counts no attempt against this event, and
-            // has it retried in a batch of its own first.
+            // The task has already taken other events in this batch, and one of those might be the cause. So
+            // use `Among`, even for this single event. A failure then costs the event no attempt, and the
+            // event is retried in a batch of its own.
             _ => Suspect::Among(sequence..sequence + 1),
         };
         let taken = self.task.take(event, is_replay)?;
@@ -299,8 +300,8 @@ impl<T: Task> Supervisor<T> {
         Ok(taken)
     }
 
-    /// Stores that an event is rejected or dead-lettered. The counts that go with the position include the
-    /// event only later, when the position moves past it.
+    /// Stores that an event is rejected or dead-lettered. This doesn't add the event to `handled.counts`,
+    /// which happens only when the position moves past the event.
     pub(super) fn refuse(&mut self, sequence: Sequence, outcome: Outcome) -> Result<(), Failure> {
         // The consumer can refuse only its current event, so move it back to that event for a moment.
         let next = self.consumer.next;

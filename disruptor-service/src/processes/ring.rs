@@ -90,7 +90,8 @@ impl<E: Shareable> Starter<E> {
                 // Replace an earlier ring of this name even if stage processes still use it. They keep that
                 // ring until they are told to detach.
                 let options = options(&ring, wiring, pipeline.topology()).replace();
-                let launched = Launched::new(Ok(pipeline.create(options).map_err(Failure::storage)?))?;
+                let created = pipeline.create(options).map_err(Failure::storage)?;
+                let launched = Launched::new(Ok(created))?;
                 connect(launched, wiring, &ring, links, &is_stopping)
             }
             Some(Role::Stages { ring }) => {

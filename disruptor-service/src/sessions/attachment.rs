@@ -88,6 +88,7 @@ impl Attachment {
                 connection,
                 received: resume.received,
                 next: resume.received,
+                // Unknown until the first `read` or `look_ahead`.
                 next_sequence: Sequence::MAX,
             }),
             Verdict::Missing => Attached::Missing,
@@ -96,10 +97,10 @@ impl Attachment {
         }
     }
 
-    /// Returns the sequence of the first entry whose messages can't be sent yet. An entry's messages wait
-    /// until its reply has been passed to the caller's connection.
+    /// Returns the sequence below which the log's entries are *released*, so that their messages can be sent.
+    /// An entry is released once its reply has been passed to the caller's connection.
     ///
-    /// Also registers `waker`, which is woken when the session's next message may be sent.
+    /// Also registers `waker`, which is woken when the session's next message can be sent.
     pub(crate) fn released(&self, waker: &Waker) -> Sequence {
         let mut sessions = lock(&self.sessions);
         // If a newer connection has taken the session over, this is `None`, and that connection's waker
@@ -116,7 +117,8 @@ impl Attachment {
     /// Passes the session's next messages to `each`, with their numbers. Only the messages of entries below
     /// `end` are read.
     ///
-    /// Stops early once `each` returns false, or after `MAX_TAKEN_MESSAGES`.
+    /// Stops early after `MAX_TAKEN_MESSAGES`, or once `each` returns false. The message for which `each`
+    /// returns false still counts as read.
     pub(crate) fn read(&mut self, end: Sequence, mut each: impl FnMut(u64, &Message) -> bool) {
         let sessions = lock(&self.sessions);
         let record = sessions.records.get(&self.session);
@@ -129,6 +131,8 @@ impl Attachment {
                 break;
             }
         }
+        // Note which entry has sent the first unread message, so that the connection can tell without the
+        // lock whether a message is due.
         self.next_sequence = peek(self.next).map_or(Sequence::MAX, |message| message.sequence);
     }
 

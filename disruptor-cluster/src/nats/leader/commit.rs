@@ -142,7 +142,8 @@ impl Leading<'_> {
         } else {
             logged_end
         };
-        // Later records carry this flag. It tells an election that their events may have been acknowledged.
+        // Under `quorum`, a majority has now caught up with this term. Every later record says so in its
+        // headers, which tells an election that the record's events may have been acknowledged.
         self.has_majority = true;
         // This advances the stream's committed sequence.
         self.source.confirm(committed_end)?;
@@ -178,12 +179,15 @@ impl Leading<'_> {
     }
 
     /// Makes the stream refuse events while too many voters have full disks, and accept them again
-    /// afterwards. A disk is full if it has only its [reserve](crate::nats::room) left. Events are refused if
-    /// the voters that have room and keep up are no majority. This applies only under `quorum`, with at least
-    /// three voters. The consumers' acks are still replicated, so that retention can make room.
+    /// afterwards. The consumers' acks are still replicated, so that retention can make room.
+    ///
+    /// A disk is full if it has only its [reserve](crate::nats::room) left. This applies only under `quorum`,
+    /// with at least three voters.
     pub(super) fn refuse_events_without_room(&mut self) {
         let voters = &self.term.voters;
         let is_leader_full = self.node.room.uses_reserve;
+        // `needed_full` returns the voters with full disks. It returns none if they aren't needed, because
+        // the voters that have room and keep up form a majority.
         let full = match self.node.is_quorum() && voters.len() >= MIN_QUORUM_VOTERS {
             true => self.voters.needed_full(voters, is_leader_full, self.isolation_timeout(), Instant::now()),
             false => Vec::new(),
@@ -250,20 +254,20 @@ impl Leading<'_> {
         self.begin_end(Some(successor), self.node.lease() * 4, Next::Open);
     }
 
-    /// Keeps this node from leading again for a while. If its disk is full, it also doesn't count as ready
-    /// until there is room. Otherwise, replicas with full disks would keep handing over to each other.
+    /// Keeps this node from leading again for a while. A node with a full disk also stays unready until it
+    /// has room, so that replicas with full disks don't keep handing over to each other.
     fn withdraw_as_candidate(&mut self) {
         self.node.set_unfit();
-        // If the journal takes no events, assume a full disk. `uses_reserve` says that the disk has only its
-        // reserve of free space left, and keeps the node from counting as ready.
+        // If the journal takes no events, mark the disk as full with `uses_reserve`. That is only a guess, so
+        // `check_room` then looks at the disk, and clears the mark if there is room.
         if self.stream.unavailable().is_some() {
             self.node.room.uses_reserve = true;
         }
-        // This clears `uses_reserve` again if the disk turns out to have room.
         self.node.check_room();
     }
 
-    /// Returns why this node isn't ready, once that has lasted for a while. Updates `was_ready`.
+    /// Returns why this node isn't ready, once that has lasted for a while. If the node is ready, this
+    /// records the current time in `was_ready`.
     fn lasting_unreadiness(&mut self) -> Option<String> {
         let Some(reason) = self.node.readiness().reason() else {
             self.was_ready = Instant::now();
@@ -386,16 +390,17 @@ impl Leading<'_> {
         full_disks.or(large_state)
     }
 
-    /// Publishes this replica's status, with this problem, and what other replicas learn about it in an
-    /// election. The status names this node as the leader only while it serves.
+    /// Publishes this replica's status, which includes `problem`, and updates its response to election polls.
+    /// The status names this node as the leader only while it serves.
     fn publish_role(&mut self, problem: Option<String>) {
         let leader = if self.is_serving { self.checkpoint.leader.as_ref() } else { None };
         // The sequence after the last replicated event. Under `quorum`, being in the log isn't enough.
         let next = if self.node.is_quorum() { self.stream.committed() } else { self.checkpoint.next };
-        // Update the answer to other replicas' election polls. "Attached" means that the log continues this
-        // replica's events, which is always so on the leader.
+        // "Attached" means that the log continues this replica's events, which is always so on the leader.
         let is_attached = true;
-        self.node.show(self.checkpoint, self.source.limit(), is_attached);
+        let events_end = self.source.limit();
+        // `show` updates the response to election polls.
+        self.node.show(self.checkpoint, events_end, is_attached);
         self.node.publish_status(self.is_serving, |status| {
             status.role = if leader.is_some() { Role::Leader } else { Role::Standby };
             (status.leader, status.url) = leader.map(|it| (it.node.clone(), it.url.clone())).unzip();

@@ -89,7 +89,8 @@ impl<'a> Standby<'a> {
         if !end.is_intact && !self.is_detached {
             return Err(Error::Log);
         }
-        // The log works, so clear the reported problem, unless that is a blocked election.
+        // JetStream has responded, so clear the reported problem. But if this node's last attempt to take
+        // over was blocked, as by too few replicas, the problem says why, and must stay.
         if !self.takeover.is_blocked {
             self.problem = None;
         }
@@ -99,7 +100,7 @@ impl<'a> Standby<'a> {
     /// Asks JetStream where the log ends. If JetStream doesn't know, but the leader's heartbeats arrive, the
     /// log is taken to end with this replica's last record.
     async fn find_log_end(&mut self) -> Result<LogEnd, Error> {
-        // The flag applies only to the first check after a catch-up, so clear it whatever the result.
+        // `has_just_joined` applies only to the first check after a catch-up, so clear it before any return.
         let has_just_joined = std::mem::take(&mut self.has_just_joined);
         let hears_leader = self.beat.is_some_and(|heard| heard.at.elapsed() <= self.node.lease());
         if let Some(end) = self.log.check(self.copy.checkpoint).await? {
@@ -108,8 +109,9 @@ impl<'a> Standby<'a> {
         if !hears_leader {
             return Err(leaderless());
         }
-        // This NATS server may be stalled, while the others accept the leader's records. The log can't be
-        // compared then, so it counts as intact only if this replica has just caught up from the leader.
+        // The NATS server that responded may be stalled, while the others accept the leader's records. The
+        // log is *intact* if it still has the records that this replica has read. That can't be checked now,
+        // so assume it only if this replica has just caught up from the leader.
         Ok(LogEnd { last: self.copy.checkpoint.log, is_intact: has_just_joined })
     }
 
@@ -177,9 +179,10 @@ impl<'a> Standby<'a> {
         let record = stored.decode()?;
         // The checkpoint is about to change, so it must be stored again.
         self.is_unsaved = true;
-        // `counts` says whether the record is valid. A record from another epoch isn't, nor are the records
-        // after it until the next epoch begins.
-        if !self.copy.checkpoint.counts(&record, &stored.stamp) {
+        // A record from another epoch is invalid, unless it begins a new epoch. The records after an invalid
+        // one are invalid too, until the next epoch begins.
+        let is_valid = self.copy.checkpoint.counts(&record, &stored.stamp);
+        if !is_valid {
             let is_from_later_epoch =
                 stored.stamp.epoch.is_some_and(|epoch| epoch > self.copy.checkpoint.epoch());
             if is_from_later_epoch {
@@ -191,9 +194,9 @@ impl<'a> Standby<'a> {
         }
         let taken = self.copy.take(&record, &stored.stamp)?;
         if taken == Taken::Yes {
-            // If a client may wait for this record, as for a group's acks, store the checkpoint before the
-            // next ack to the leader. An election compares checkpoints, so they must cover what was
-            // confirmed.
+            // A client may be waiting until this record is replicated, as after a change to a consumer group.
+            // Store the checkpoint before confirming such a record to the leader. An election compares
+            // checkpoints, so they must cover what was confirmed.
             self.must_store |= self.copy.is_quorum && record.is_awaited();
             // A record may name a new leader or a handover, which changes this node's part in elections.
             self.takeover.note(&record, self.copy.checkpoint, self.node.own_name());
@@ -231,7 +234,8 @@ impl<'a> Standby<'a> {
                 self.diverged = Some(Diverged { term, from: divergence.from });
                 self.joins = false;
             }
-            // The catch-up can't continue now, and is retried after a later heartbeat.
+            // Here `Gap` means that the step got no usable response, or found that the events differ. The
+            // catch-up is retried after a later heartbeat.
             Err(Error::Gap { .. }) => {
                 self.joins = false;
                 self.join_failed = Some(Instant::now());

@@ -166,8 +166,8 @@ impl Backfill {
     ) -> Result<Filled, BoxError> {
         let next = outputs.next_sequence();
         let own = OwnOutputs { next, is_empty: outputs.first_sequence()? == next };
-        // A server with an earlier release can't send its outputs until it is upgraded. Wait for that only if
-        // this replica lacks outputs that it can't compute.
+        // A server with an earlier release can't send its outputs until it is upgraded. Wait for its upgrade
+        // only if this replica lacks outputs, and can't compute them itself.
         let waits_for_old_releases = self.has_hole(own);
         let survey = cluster.survey(service, waits_for_old_releases);
         let leader = cluster.status(service).and_then(|status| status.leader);
@@ -264,6 +264,7 @@ impl Cluster {
             match self.ask(&node, &Request { service, wanted: None }, OFFER_TIMEOUT) {
                 Some(Response::Outputs(offer)) => survey.offers.push((node, offer)),
                 Some(Response::Nothing) => {}
+                // `ask` also returns `Later` if the server doesn't respond.
                 Some(Response::Later) => survey.is_anyone_silent = true,
                 // The server runs an earlier release.
                 None => survey.is_anyone_silent |= waits_for_old_releases,
@@ -349,8 +350,8 @@ impl Cluster {
         // Each request encodes the list anew. A list of several outputs could grow between two requests, and
         // its parts would then not fit together. So such a list is kept small enough for one part. Only a
         // list with a single large output is ever split, and that list can't change.
-        let max_output_bytes = part_bytes / 2;
-        let list = encode_first_outputs(outputs, wanted, max_output_bytes)?;
+        let max_bytes_of_several_outputs = part_bytes / 2;
+        let list = encode_first_outputs(outputs, wanted, max_bytes_of_several_outputs)?;
         let rest = list.get(offset..)?;
         let is_last_part = rest.len() <= part_bytes;
         let part = if is_last_part { rest } else { &rest[..part_bytes] };

@@ -104,8 +104,8 @@ impl<R> Client<R> {
         freed_bytes
     }
 
-    /// Drops the oldest replies until the rest has this size, and returns the bytes that were freed. The
-    /// calls stay known, so none is applied again.
+    /// Drops the oldest replies until the client takes at most `kept_bytes`, or has no reply left. Returns
+    /// the bytes that were freed. The calls stay known, so none is applied again.
     #[cold]
     fn shed(&mut self, kept_bytes: usize) -> usize {
         let before = self.bytes;
@@ -341,8 +341,8 @@ impl<R> Clients<R> {
         }
     }
 
-    /// Makes a client the current one just before its call, and drops the replies that it has acknowledged.
-    /// This is also when other clients expire.
+    /// Makes the client of `call` the current one, so that `push` can store the call's reply. Also drops the
+    /// replies that the client has acknowledged, and forgets other clients if that is due.
     #[inline(never)]
     fn make_current(&mut self, call: ClientCall, stamp: Stamp) {
         let known = self.take_client(call.client);
@@ -353,7 +353,8 @@ impl<R> Clients<R> {
         let no_call = Stamp::new(-1, 0);
         let mut client = known.unwrap_or(Client::new(call.number, call.number, no_call));
         self.stored_bytes -= client.acknowledge(call.acknowledged);
-        // The numbers can have gaps, because a refused call never enters the log.
+        // `push` stores the call under the number `next`. The call's number may be higher than expected,
+        // because a refused call never enters the log.
         client.next = call.number;
         // Pretend that the previous entry was this client's too, because `push` stores a reply only then.
         client.last.sequence = stamp.sequence - 1;
@@ -383,17 +384,18 @@ impl<R> Clients<R> {
         self.others.len() > MAX_CLIENTS / 10 * 9 || self.stored_bytes > MAX_STORED_BYTES / 10 * 9
     }
 
-    /// Forgets the clients that have been silent for the longest, as long as they have expired or the table
-    /// is nearly full.
+    /// Forgets the expired clients, and then more clients until the table is no longer nearly full. Those
+    /// that have been silent for the longest go first. The current client always stays.
     #[cold]
     pub(crate) fn forget(&mut self, now: u64) {
-        // Drop the oldest replies of the largest clients first, so that these don't push out the others.
+        // First drop the oldest replies of large clients, so that small clients aren't forgotten to make room
+        // for those replies.
         if self.stored_bytes > MAX_STORED_BYTES {
             self.shed_to_small_shares();
         }
         for (last_call, id) in self.others_by_last_call() {
             let has_expired = now.saturating_sub(last_call.time) >= CLIENT_TIMEOUT_NANOS;
-            // Free more than the bare minimum, so that the costly sort isn't needed again soon.
+            // Go on to well below the limits, so that the costly sort of the clients isn't needed again soon.
             if !has_expired && !self.is_nearly_full() {
                 break;
             }
@@ -421,8 +423,8 @@ impl<R> Clients<R> {
     /// Returns what a new connection needs to answer the calls that the client `id` sends again. Fails if the
     /// table doesn't know the client, but may have forgotten some of its unanswered calls.
     ///
-    /// `since` is a sequence after which all of the client's unanswered calls come, or `None` if it has no
-    /// such calls. The table includes the entries below the sequence `end`.
+    /// If the client's unanswered calls are in the log, they are all after the sequence `since`. `None` means
+    /// that it has no unanswered calls. The table includes the entries below the sequence `end`.
     pub(crate) fn resume(
         &self,
         id: u128,
@@ -435,15 +437,15 @@ impl<R> Clients<R> {
         // The table doesn't know whom it has forgotten, so any forgotten call after `since` may be one of
         // this client's unanswered calls.
         let may_be_forgotten = since.is_some_and(|since| self.may_have_forgotten_call_after(since, end));
-        let without_calls =
+        let as_new_client =
             Resumed { next: 0, forgotten_below: 0, forgotten: self.forgotten, end, calls: VecDeque::new() };
         let Some(client) = self.client(id) else {
-            return if may_be_forgotten { Err(forgotten()) } else { Ok(without_calls) };
+            return if may_be_forgotten { Err(forgotten()) } else { Ok(as_new_client) };
         };
         // Even a known client may have been forgotten once, and have become known again by a later call. The
         // table then lacks its calls before the number `first`.
         let forgotten_below = if may_be_forgotten { client.first } else { 0 };
-        Ok(Resumed { next: client.next, forgotten_below, calls: client.calls.clone(), ..without_calls })
+        Ok(Resumed { next: client.next, forgotten_below, calls: client.calls.clone(), ..as_new_client })
     }
 
     /// Whether any forgotten client may have a call after the sequence `since`, in a log that ends at `end`.
