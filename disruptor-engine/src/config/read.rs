@@ -43,8 +43,8 @@ fn all_faults<T: DeserializeOwned>(first: Fault, root: &Node, source: Source<'_>
     let mut next = Some(first);
     while let Some(fault) = next {
         let pointer = fault.0.pointer.clone();
-        // An earlier round may have removed an invalid value from this table. Serde then reports that key as
-        // missing, which isn't an error in the user's file.
+        // If an earlier round has removed an invalid value from a table, serde can report its key as missing
+        // from that table. That isn't an error in the user's file.
         let follows_from_removal = pruned.find(&pointer).node.has_removed_parts();
         if !follows_from_removal {
             faults.push(fault);
@@ -52,8 +52,8 @@ fn all_faults<T: DeserializeOwned>(first: Fault, root: &Node, source: Source<'_>
         if faults.len() == MAX_FAULTS {
             break;
         }
-        let is_removed = pruned.remove(&pointer);
-        if !is_removed {
+        let could_remove = pruned.remove(&pointer);
+        if !could_remove {
             // Another round would find the same error.
             break;
         }

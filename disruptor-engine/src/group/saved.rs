@@ -35,8 +35,8 @@ pub(crate) fn load(consumers: &Consumers, named: &Named) -> Result<Option<(Seque
     if named.is_changes() {
         return Ok(None);
     }
-    // Read the changes before the whole state. If the group saves a whole state in between, that state
-    // includes the changes, and `merge` rejects them because they belong to an older state.
+    // Read the changes before the whole state, so that a save between the two reads loses nothing. A newer
+    // whole state already includes these changes. `merge` then rejects them, and that state is returned.
     let changes = match consumers.changes_of(named) {
         Some(note) => note.load_snapshot()?,
         None => None,
@@ -64,10 +64,10 @@ pub(crate) fn seal(consumers: &Consumers, group: &Named, end: Sequence) -> Resul
     if let Some(rolled_back) = stored::sealed(&state, next, end) {
         return group.save_snapshot(end, &rolled_back);
     }
-    // `sealed` has returned `None`, so the state either needs no change or can't be decoded. A state that is
-    // ahead of `end` always needs a change, so it is undecodable. Keep its bytes, and roll back only the
-    // sequence that is saved with them.
+    // Here, the state either needs no change or can't be decoded.
     if next > end {
+        // A state that is ahead of `end` always needs a change, so this one can't be decoded. Keep its bytes,
+        // and roll back only the sequence that is saved with them.
         group.save_snapshot(end, &state)?;
     }
     Ok(())

@@ -38,7 +38,7 @@ const STORE_INTERVAL: Duration = Duration::from_secs(1);
 pub struct Source {
     consumer: Consumer,
     /// When the position was last stored.
-    stored: Instant,
+    stored_at: Instant,
     /// For each other consumer, the position that was returned last.
     told: HashMap<String, Sequence>,
     /// For each consumer, the save whose state was returned last.
@@ -78,7 +78,7 @@ impl Source {
         consumer.confirm_by_hand();
         Ok(Self {
             consumer,
-            stored: Instant::now(),
+            stored_at: Instant::now(),
             told: HashMap::new(),
             told_states: HashMap::new(),
             known: HashMap::new(),
@@ -245,8 +245,8 @@ impl Source {
             named.move_to(next);
             self.consumer.core.has_moved(named, next);
         }
-        if self.stored.elapsed() >= STORE_INTERVAL {
-            self.stored = Instant::now();
+        if self.stored_at.elapsed() >= STORE_INTERVAL {
+            self.stored_at = Instant::now();
             self.consumer.store()?;
         }
         Ok(())
@@ -255,9 +255,8 @@ impl Source {
     /// Moves `confirmer`, the consumer that commits wait for, to `next`. That commits the events below it.
     fn commit_below(&self, confirmer: &Arc<Named>, next: Sequence) -> Result<(), Error> {
         let core = &self.consumer.core;
-        // Return if the events are committed and the position is there already. Both must be checked: a new
-        // source's position begins at the oldest retained event, but the source hasn't committed the events
-        // before that one.
+        // A position at `next` doesn't prove that the events below it are committed. A new source's position
+        // begins at the oldest retained event, although the source has committed nothing yet.
         if core.signal.committed() >= next && confirmer.position() == Some(next) {
             return Ok(());
         }
@@ -399,9 +398,9 @@ impl Source {
     /// # Errors
     /// Fails like [`Consumer::load_snapshot`].
     pub fn new_states(&mut self) -> Result<Vec<SavedState>, Error> {
-        // A group saves its full state, and then its changes in a note that is listed after the group. Go
-        // through the list backwards, so that the changes are read first. Otherwise a save between the two
-        // reads could pair new changes with an older state.
+        // A consumer group is saved as a full state, and a note with the changes since that state. The note
+        // must be read first. Otherwise, if the group saved both between the two reads, a replica would get
+        // changes to a full state that it lacks. The list has the note after its group, so go backwards.
         let backwards = self.consumer.core.consumers.all().into_iter().rev();
         let mut states = self.read_new_states(backwards)?;
         // A replica must get the full state before the changes that build on it.

@@ -141,9 +141,8 @@ impl Cluster {
     /// Replaces the NATS backend by a new Raft node, and reopens the replicas of these pipelines on it.
     fn switch_to_raft(self: &Arc<Self>, raft: RaftSettings, names: &[String]) -> Result<(), Refusal> {
         let backend = Backend::start(raft)?;
-        // No replica may run on NATS once one runs on Raft, so halt them all first. If a step below fails,
-        // the next round of `reconcile`, which keeps this server in line with the pipeline list, reopens
-        // them.
+        // Halt all replicas first, because none must run on NATS once one runs on Raft. If a step below
+        // fails, the next round of `reconcile` reopens the halted replicas.
         self.halt_together(names)?;
         let nats = std::mem::replace(&mut *lock(&self.backend), backend);
         drop(nats);
@@ -302,12 +301,12 @@ impl Cluster {
             // `committed` is the sequence after the last committed entry.
             return Ok(committed - 1);
         }
-        // This server has no replica, so its log is local. If that log has yet to be replicated, as after a
-        // restore, the cluster may have a newer one. `wanted` has the configured pipelines that aren't in the
-        // pipeline list yet. Until this server has first acted on that list (`has_reconciled`), it can't rule
-        // out a newer log either.
-        let is_wanted = lock(&self.state).wanted.iter().any(|wanted| wanted.name == name);
-        if is_wanted || !self.has_reconciled() {
+        // This server has no replica, so the service's log is local. Refuse the read if the cluster might
+        // have a newer log, as after a restore. That is possible in two cases:
+        // - The configuration wants the service replicated, but it isn't in the pipeline list yet.
+        // - This server hasn't yet tried to open the replicas that the list names.
+        let awaits_replication = lock(&self.state).wanted.iter().any(|wanted| wanted.name == name);
+        if awaits_replication || !self.has_reconciled() {
             let reason =
                 self.problem().unwrap_or_else(|| "this server has no replica of the service yet".to_owned());
             return Err(Error::Unavailable { action: "read linearizably", reason });

@@ -134,8 +134,8 @@ impl Pipeline {
         kinds: &StageKinds,
     ) -> Result<Self, Vec<api::Problem>> {
         let plan = Plan::new(&definition, kinds)?;
-        // A queue that exceeds the memory budget is refused if its size is new. If the stored definition has
-        // the same size, the queue is shrunk instead, so that an existing pipeline still opens.
+        // A queue that exceeds the memory budget is normally refused. But if the stored definition already
+        // has this queue size, the queue is shrunk instead, so that an existing pipeline still opens.
         let may_shrink_queue = stored.as_ref().is_some_and(|stored| stored.size == definition.size);
         let options = plan.stream_options(&definition, kinds, may_shrink_queue)?;
         let stream =
@@ -195,8 +195,8 @@ impl Pipeline {
         let inlet = Inlet::new(stream.publisher(), turns.clone());
         let membership =
             kinds.stages.neighbours.add(&definition, inlet.clone()).map_err(|problem| vec![problem])?;
-        // Remove the consumers of old stages only after everything else has succeeded. If the change fails,
-        // the old definition is restored, and its stages still need their positions.
+        // `finish` removes the consumers of old stages, so it must follow every step that can fail. After a
+        // failure, the old definition is restored, and its stages still need their positions.
         change::finish(directory, &stream, before, &definition, &plan.flow);
         // A dry run needs no inputs, because examples supply their own events.
         let inputs = if kinds.stages.is_dry_run { BTreeMap::new() } else { definition.inputs.clone() };

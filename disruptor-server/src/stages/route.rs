@@ -121,9 +121,10 @@ impl Router {
         if !passes("when", when, event)? {
             return Err(Unrouted::Unmatched);
         }
-        // `by` is an optional map. Passing the event through it computes the value, which `see` then returns.
+        // `by` is empty if the definition omits it. Otherwise `passes` runs it, and the view keeps the value.
         let has_value = !by.is_empty() && passes("by", by, event)?;
         if has_value {
+            // `see` returns the event with that value as its payload.
             let case = find_case(&self.cases, by.see(*event).payload());
             by.free_large_result();
             if let Some(target) = case {
@@ -198,8 +199,8 @@ impl Handler for Route {
         let sent = self.deliveries.send();
         match sent {
             Ok(()) => self.finished = self.taken,
-            // Some targets may have got their events. Store those deliveries in `self.ahead`, so that a
-            // restart doesn't repeat them.
+            // A target has failed. Other targets might be *ahead*, which means that they have got their
+            // events. Store those deliveries durably, so that a restart doesn't repeat them.
             Err(_) => self.ahead.add(self.deliveries.ahead(), self.taken),
         }
         sent

@@ -240,9 +240,8 @@ impl<D: Declaration> Shared<D> {
 
     /// Returns the reason why the gate doesn't accept calls.
     pub(crate) fn refusal(&self) -> CallError {
-        // A detached or failed service refuses calls for the same reason as queries. Otherwise, it is a
-        // standby, is stopping, or is still recovering.
         match self.readable_run() {
+            // The service is detached or has failed, so calls get the same error as queries.
             Err(error @ (CallError::Closed | CallError::Failed(_))) => error,
             _ if !self.signals.leads.get() => CallError::NotLeader,
             _ if self.is_stopping() => CallError::Closed,

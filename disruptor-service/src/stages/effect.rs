@@ -81,7 +81,8 @@ pub struct Effect<D: Declaration> {
 }
 
 impl<D: Declaration> Effect<D> {
-    /// Calls the handler if the slot holds a call that the effect hasn't handled yet.
+    /// Calls the handler if the slot holds a call that the effect hasn't handled yet. `call` is a closure
+    /// that runs the handler for this slot.
     #[inline(always)]
     pub fn handle<R: Returns>(
         &mut self,
@@ -89,7 +90,8 @@ impl<D: Declaration> Effect<D> {
         end_of_batch: bool,
         call: impl FnOnce(&mut FollowUp<D::Input>) -> R,
     ) -> HandlerResult {
-        let handled = if header.is_call() { self.call(header, call) } else { self.handle_other(header) };
+        let handled =
+            if header.is_call() { self.handle_call(header, call) } else { self.handle_other(header) };
         // A stage releases its slots only at the end of the ring's batch. Record that for `acting_effect`.
         if end_of_batch && handled.is_ok() {
             self.released = header.sequence + 1;
@@ -100,10 +102,10 @@ impl<D: Declaration> Effect<D> {
     /// Runs the effect for a call, unless the call is handled already or must be skipped. On a standby, it
     /// first waits until the leader's effect has handled the call, or until this replica leads.
     #[inline(always)]
-    fn call<R: Returns>(
+    fn handle_call<R: Returns>(
         &mut self,
         header: &Header,
-        call: impl FnOnce(&mut FollowUp<D::Input>) -> R,
+        handler: impl FnOnce(&mut FollowUp<D::Input>) -> R,
     ) -> HandlerResult {
         if !self.leads && !self.has_handled(header.sequence) {
             self.wait_for_leader(header.sequence)?;
@@ -111,8 +113,8 @@ impl<D: Declaration> Effect<D> {
         if self.has_handled(header.sequence) {
             return Ok(());
         }
-        // The supervisor has stopped waiting for this stage, and another run may have begun. That run handles
-        // the remaining calls, so this stage must not.
+        // A run can end while this stage is stuck in its handler. The next run then handles the remaining
+        // calls, so this stage must not.
         if self.ports.has_ended.get() {
             return Err(Fatal::new("the run has ended while the effect was stuck").into());
         }
@@ -124,7 +126,7 @@ impl<D: Declaration> Effect<D> {
             let stores_position = true;
             return self.advance(header.sequence + 1, stores_position);
         }
-        self.run_and_advance(header, call)
+        self.run_and_advance(header, handler)
     }
 
     /// Whether the effect has handled the entry at this sequence, here or on a leader.
@@ -139,12 +141,12 @@ impl<D: Declaration> Effect<D> {
     fn run_and_advance<R: Returns>(
         &mut self,
         header: &Header,
-        call: impl FnOnce(&mut FollowUp<D::Input>) -> R,
+        handler: impl FnOnce(&mut FollowUp<D::Input>) -> R,
     ) -> HandlerResult {
         // A handler that works in batches may buffer its work until the batch's last call. Until then, this
         // flag keeps `advance` from moving the position, so that a crash repeats the whole batch.
         self.is_in_batch = self.works_in_batches && !header.ends_batch();
-        self.run_handler(header, call)?;
+        self.run_handler(header, handler)?;
         if !self.follow_up.inputs.is_empty() {
             self.send_follow_ups(header.sequence);
         }
@@ -157,9 +159,9 @@ impl<D: Declaration> Effect<D> {
     fn run_handler<R: Returns>(
         &mut self,
         header: &Header,
-        call: impl FnOnce(&mut FollowUp<D::Input>) -> R,
+        handler: impl FnOnce(&mut FollowUp<D::Input>) -> R,
     ) -> HandlerResult {
-        let outcome = self.run_guarded(header, call);
+        let outcome = self.run_guarded(header, handler);
         // This is set if the handler has made a follow-up call that can't be stored. Take it before any
         // return, so that it can't be blamed on a later call.
         let follow_up_error = self.follow_up.error.take();
@@ -190,12 +192,12 @@ impl<D: Declaration> Effect<D> {
     fn run_guarded<R: Returns>(
         &mut self,
         header: &Header,
-        call: impl FnOnce(&mut FollowUp<D::Input>) -> R,
+        handler: impl FnOnce(&mut FollowUp<D::Input>) -> R,
     ) -> Result<HandlerResult, String> {
         let service = Arc::as_ptr(&self.ports.signals).addr();
         let outer = ACTING.replace(Acting { service, released: self.released });
-        let call = || self.stopwatch.time(header, || call(&mut self.follow_up)).into_result();
-        let outcome = self.guard.run(header.sequence, FailureKind::Effect, call);
+        let timed_handler = || self.stopwatch.time(header, || handler(&mut self.follow_up)).into_result();
+        let outcome = self.guard.run(header.sequence, FailureKind::Effect, timed_handler);
         ACTING.set(outer);
         outcome
     }
@@ -221,6 +223,7 @@ impl<D: Declaration> Effect<D> {
         // the log already has.
         let inputs = (0..).zip(self.follow_up.inputs.drain(..));
         let calls = inputs.map(|(index, input)| FollowUpCall { cause: Cause { sequence, index }, input });
+        // Report only the calls below `sequence` as finished. `advance` reports this call afterwards.
         self.ports.effects[self.port].update_outbox(sequence, |outbox| outbox.calls.extend(calls));
         self.has_followed_up = true;
         self.ports.signals.supervisor.wake();
@@ -266,11 +269,11 @@ impl<D: Declaration> Effect<D> {
     /// Handles a slot without a call. If the slot is a snapshot, this adds the effect's part to it.
     #[inline(never)]
     fn handle_other(&mut self, header: &Header) -> HandlerResult {
-        // Move the position past the slot, so that an idle effect doesn't look stuck. Only two kinds of run
-        // do so. One is a leader's run that has finished its replay (`is_live`). The other is a *side run*,
-        // which is kept only to run the effects, while a second run answers the calls.
-        let reports_progress = || self.ports.is_live.get() || self.ports.side_run.is_aside();
-        if !self.has_handled(header.sequence) && reports_progress() {
+        // `is_live` means that this replica leads, and has finished its replay. A *side run* is kept only to
+        // run the effects, while a second run answers the calls.
+        let is_live_or_side_run = || self.ports.is_live.get() || self.ports.side_run.is_aside();
+        if !self.has_handled(header.sequence) && is_live_or_side_run() {
+            // Move the position past the slot, so that an idle effect doesn't look stuck.
             let stores_position = false;
             self.advance(header.sequence + 1, stores_position)?;
         }
@@ -293,8 +296,8 @@ impl<D: Declaration> Effect<D> {
         self.next = next;
         let port = &self.ports.effects[self.port];
         if self.has_followed_up {
-            // Tell the outbox how far the effect has run, without changing its calls. It moves the position,
-            // but not past a call whose follow-ups aren't committed, so that a crash can't lose them.
+            // The position must not pass a call whose follow-ups aren't committed, or a crash could lose
+            // them. `update_outbox` moves the position only as far as that rule allows.
             port.update_outbox(next, |_| ());
         } else {
             port.advance(next);

@@ -226,16 +226,16 @@ impl Node {
         notes: NoteWatch,
     ) -> Result<Next, Error> {
         let mut leading = Leading::new(self, log, stream, source, checkpoint, notes);
-        let result = leading.run().await;
-        let stored = leading.store().await;
-        // `after_end` is `Stop` if the node was stepping down in order to stop. A node that stops ignores
-        // both errors, because otherwise a full disk, on which the checkpoint can't be stored, would keep it
-        // running.
-        if leading.after_end() == Next::Stop || matches!(result, Ok(Next::Stop)) {
+        let run_result = leading.run().await;
+        let store_result = leading.store().await;
+        let steps_down_to_stop = leading.after_end() == Next::Stop;
+        if steps_down_to_stop || matches!(run_result, Ok(Next::Stop)) {
+            // Ignore an error in either result. Otherwise a full disk, on which the checkpoint can't be
+            // stored, would keep the node from stopping.
             return Ok(Next::Stop);
         }
-        let next = result?;
-        stored?;
+        let next = run_result?;
+        store_result?;
         Ok(next)
     }
 }
@@ -272,13 +272,13 @@ impl<'a> Leading<'a> {
         // peers are down.
         let is_first_epoch = term.ballot.epoch == 1;
         let leader_check_delay = if is_first_epoch { Duration::ZERO } else { LEADER_CHECK_INTERVAL / 2 };
-        // `is_lost` starts as true if another epoch's record has interrupted the log, because no record
-        // counts until the leader has begun a new epoch. `voters_record` treats the term's voters as a change
-        // that a majority has yet to store.
         Self {
             sent: checkpoint.mark(),
+            // If another epoch's record has interrupted the log, no further record counts. As after a lost
+            // record, the leader must then begin a new epoch.
             is_lost: checkpoint.is_interrupted,
             voters: Voters::new(node.own_name().to_owned(), checkpoint.instance, term.id, now),
+            // Treat the term's voters as a change that a majority has yet to store.
             voters_record: Some(checkpoint.log),
             has_majority: false,
             next_voters: None,

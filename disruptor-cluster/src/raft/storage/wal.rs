@@ -99,21 +99,22 @@ fn failure(error: Error) -> io::Error {
 /// Opens a log's journal as suspended. `from` is the first chunk that is still needed. If a gap before `from`
 /// makes the opening fail, this fills the gap, and tries once more.
 fn open_journal(options: &Options, directory: &Path, from: Sequence) -> Result<Suspended, Error> {
-    // If the last record is damaged, the journal's progress file tells whether that record was durable. If
-    // so, it may have been acknowledged, and the opening reports the damage.
-    let error = match options.clone().open_suspended(directory) {
+    // A damaged last record also makes the opening fail, if the journal's progress file shows that the record
+    // was durable. Such a record might have been acknowledged.
+    let open_error = match options.clone().open_suspended(directory) {
         Ok(journal) => return Ok(journal),
         Err(error) => error,
     };
-    let Some(damaged) = error.damaged_file() else { return Err(error) };
+    let Some(damaged) = open_error.damaged_file() else { return Err(open_error) };
     let is_repaired = match bridge_gap(directory, damaged, from) {
         // An I/O error has stopped the repair, and may be temporary. Return that error instead of the damage,
         // because a later attempt may succeed, whereas reporting the damage costs the replica its vote. A
         // full disk is the exception: waiting wouldn't help, because only an open replica frees space.
         Err(cause @ Error::Io { .. }) if !is_loss(&cause) && !cause.is_disk_full() => return Err(cause),
+        // After any other failure of the repair, the damage is reported.
         bridged => bridged.unwrap_or(false),
     };
-    if is_repaired { options.clone().open_suspended(directory) } else { Err(error) }
+    if is_repaired { options.clone().open_suspended(directory) } else { Err(open_error) }
 }
 
 /// Fills a gap in the log with empty chunks, if the gap lies before `needed`, where no record is read again.
@@ -246,7 +247,8 @@ fn read_records(
         }
         record.extend_from_slice(bytes);
         if flags & LAST != 0 {
-            // The journal has checked the chunks, so a record that can't be decoded isn't damaged.
+            // The journal has checked the chunks for damage. So if the record can't be decoded, it must have
+            // a newer format.
             let too_new = |_| io::Error::other("a newer version wrote its Raft log, so upgrade this server");
             load(first_chunk, postcard::from_bytes(&record).map_err(too_new)?);
         }
@@ -316,7 +318,8 @@ impl Wal {
     /// `has_events` says whether any of the records holds events of the stream.
     pub(crate) fn write(&mut self, records: &[Record], has_events: bool) -> io::Result<Sequence> {
         let was_suspended = matches!(self.files, Some(Files::Suspended(_)));
-        // If the write fails, `files` stays `None`, so that a failed sync is never retried.
+        // If the write fails, `files` stays `None`, so that a failed sync is never retried. `counted_as_open`
+        // is a clone of the `Arc` whose reference count is the number of open logs.
         let (mut journal, counted_as_open) = match self.files.take().ok_or_else(closed)? {
             Files::Open(journal, counted_as_open) => (journal, counted_as_open),
             Files::Suspended(it) => (Box::new(it.reopen().map_err(failure)?), self.open_logs.upgrade()),
@@ -375,7 +378,7 @@ impl Wal {
     }
 
     /// Removes a damaged segment that this suspended log has prepared, but not used. Returns its path, or
-    /// `None` if there is no such segment.
+    /// `None` if there is no such segment. Retention keeps the records since `from` when the log is reopened.
     ///
     /// This log knows where its records end, so it can tell that the segment has none. The next opening
     /// couldn't tell that, and would have to assume that acknowledged records are lost.

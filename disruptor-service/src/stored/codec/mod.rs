@@ -197,7 +197,7 @@ pub(crate) fn encode_reply<'b>(
     reply: &impl Encode,
     is_checked: bool,
 ) -> Result<&'b [u8], String> {
-    // The `?` returns the description of a panic, and the last line returns the encoder's own error.
+    // `catch` fails with a description if the encoder panics. `encoded` has the encoder's own result.
     let encoded =
         catch(move || if is_checked { checked(|| buffer.encode(reply)) } else { buffer.encode(reply) })?;
     encoded.map_err(|error| error.to_string())
@@ -216,10 +216,12 @@ fn write_checked<F: Format, T: Serialize + DeserializeOwned>(
     value: &T,
     into: &mut Vec<u8>,
 ) -> Result<(), BoxError> {
-    // The fingerprint comes first, because its depth limit protects the stack in the later passes.
+    // Take the fingerprint first. It fails for a value that is nested too deeply, which could otherwise
+    // overflow the stack when it is written or read back.
     let fingerprint = Walk::new(F::IS_HUMAN_READABLE).fingerprint(value)?;
     let start = into.len();
     F::write(value, &mut *into)?;
+    // The description of a panic begins with "panicked", which completes the message.
     let read_result =
         catch(|| F::read::<T>(&into[start..])).map_err(|panic| format!("its decoder {panic}"))?;
     let reads_back_same = match &read_result {

@@ -108,6 +108,7 @@ impl Group {
         let is_host_complete = host.is_complete;
         let disk = DiskState::of(run);
         let leaves = self.wishes.leave.is_some();
+        // This updates `self.case`, which `files_readiness` reads below.
         self.track_damage(run);
         // `is_restored` is set once the stream has the notes and saved states that belong to its events.
         let is_leaving_or_catching_up = leaves || !run.is_restored;
@@ -126,9 +127,8 @@ impl Group {
         Ok(fitness)
     }
 
-    /// Returns the host's state without waiting for its lock, which a job holds for as long as it calls the
-    /// host. If the lock is held, the host counts as not ready, and `is_complete` keeps its last value,
-    /// `was_complete`.
+    /// Returns the host's state, without blocking. The host is locked while another call to it is running. It
+    /// then counts as not ready, and `is_complete` keeps its last value, `was_complete`.
     fn ask_host(&self, was_complete: bool) -> HostState {
         match self.try_host() {
             Some(host) => HostState {

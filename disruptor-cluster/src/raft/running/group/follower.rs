@@ -87,14 +87,14 @@ impl Group {
         let mut following = replica.following.subscribe();
         let mut contact = Contact { asked_at: None, reached_at: Instant::now(), leader_end: None };
         loop {
-            // Give the stream to the host, unless it has it already. A stream that may have uncommitted
-            // events is held back until the replica has a history, which means that it has founded or joined
-            // a Raft log.
+            // This is in the loop because the host can't always get the stream at once. After a migration
+            // from NATS, the stream might have uncommitted events. The host then gets it only once the
+            // replica has a *history*: a Raft log that the replica has founded or joined.
             self.offer_stream(run).await;
             if let Some(vote) = replica.leading() {
                 assert!(self.host_has_stream, "a leader has a history, so its host has the stream");
-                // `lead` returns when the leadership ends. `None` means that the replica has never served as
-                // the leader, so it can follow again without reopening its files.
+                // `lead` returns when the leadership ends. `None` means that the replica hasn't begun to
+                // serve as the leader, so it can follow again without reopening its files.
                 match Box::pin(self.lead(run, vote)).await? {
                     Some(next) => return Ok(next),
                     None => continue,
@@ -147,10 +147,12 @@ impl Group {
         Ok(())
     }
 
-    /// Returns the problem that a follower reports, which is the first of these that exists: a prevailing
-    /// rival, `own_problem`, or that the leader can't connect to this replica. A rival is a second,
-    /// conflicting Raft log, here for the cluster's list of pipelines. If it prevails, this side must take no
-    /// events.
+    /// Returns the problem that a follower reports. It is the first of these that applies:
+    ///
+    /// 1. The cluster's list of pipelines has a *rival*, a second and conflicting Raft log, and the rival
+    ///    prevails. This server must then take no events.
+    /// 2. `own_problem`, which concerns the replica's host or disk.
+    /// 3. The leader can't connect to this replica.
     fn worst_problem(
         &self,
         replica: &Replica,
@@ -202,12 +204,13 @@ impl Group {
         let lag = ends.lag(snapshot_end, log_end);
         let epoch = replica.vote().term;
         let mut status = Status { epoch, next: ends.committed, lag, problem, ..Status::default() };
-        // The view is what the leader reports: whether it accepts events, and whether the group has this
-        // replica.
-        let view = leader.view();
+        let leader_view = leader.view();
         add_leader(&mut status, leader);
 
-        let is_served = status.leader.is_some() && view.is_some_and(|view| view.is_serving && view.is_member);
+        // `status.leader` stays `None` for a former leader, whose view doesn't count. A current leader must
+        // report that it accepts events, and that the group has this replica.
+        let is_served =
+            status.leader.is_some() && leader_view.is_some_and(|view| view.is_serving && view.is_member);
         let is_voter = replica.members().is_voter(replica.id);
         let is_installing = snapshot_end.is_some();
         let is_available = is_served && is_voter && !is_installing && status.problem.is_none();
