@@ -95,18 +95,20 @@ impl StreamCore {
     /// events. If a consumer can't be rolled back, the others still are, and the first error is returned.
     pub(crate) fn adopt_history(self: &Arc<Self>, end: Sequence) -> Result<(), Error> {
         let mut result = Ok(());
-        // Repair the consumers' files that a crash has torn, from their readable copies, which may be one
-        // save behind. Once this replica leads, no other replica can supply the lost save.
+        // Rewrite each torn file of a consumer from its readable copy, although that copy might lack the last
+        // save. This replica is about to lead, so no other replica can supply that save any more.
         self.consumers.accept_torn_files();
         for named in self.consumers.all() {
-            if named.is_read() {
-                // A reader has this consumer open, and has got its events from this open stream.
+            let has_open_reader = named.is_read();
+            if has_open_reader {
+                // The reader has got its events from this open stream, so there is nothing to roll back.
                 continue;
             }
             let limited = if is_ahead(&self.consumers, &named, end) {
                 let first = self.first_sequence()?;
                 self.limit_consumer_ahead(&named, first..end)
             } else {
+                // Even this consumer can have outcomes or leases for lost events.
                 self.limit_consumer_not_ahead(&named, end)
             };
             result = result.and(limited);
@@ -141,7 +143,8 @@ impl StreamCore {
         let rolled_back = group::replace(self, &named.name, || roll_back(&self.consumers, named, events));
         if named.is_group() {
             if rolled_back.is_err() {
-                // Roll the group back in memory instead. Its next save stores the result.
+                // The files couldn't be changed, so roll the group back in memory. Its next save stores the
+                // result. The error is still returned: the callers decide whether it matters.
                 group::seal_in_memory(self, named, end);
             }
             // Tell the replication code that the group has changed.

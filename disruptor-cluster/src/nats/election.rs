@@ -192,10 +192,11 @@ impl Candidate {
         if self.has_quorum() {
             return majority(self.voters.len());
         }
+        // From here on, the stream lacks `quorum` consistency, or has fewer than three voters. So an
+        // acknowledged event might be on fewer than a majority of the voters.
         let log_continues_own_history = self.own.is_attached;
         if !log_continues_own_history {
-            // Without a quorum, a majority may lack acknowledged events, and the log can't show what is
-            // missing either. So every voter must confirm that the candidate has its events.
+            // The log can't show which events the candidate lacks, so it needs the vote of every voter.
             return self.voters.len();
         }
         let becomes_third_voter = self.is_quorum && self.next_voters(responses).len() >= MIN_QUORUM_VOTERS;
@@ -253,22 +254,22 @@ impl Candidate {
 
     /// Whether a voter's standing confirms that the candidate has everything that the voter has acknowledged.
     fn is_supported_by(&self, voter: &Standing) -> bool {
-        let is_ahead = self.compare(voter).is_gt();
-        if is_ahead {
+        let voter_is_ahead = self.compare(voter).is_gt();
+        if voter_is_ahead {
             return false;
         }
         // Only a replica that has caught up with a term becomes a voter. So a voter without a term has lost
         // its data since, and no longer knows what it has acknowledged.
-        let has_no_term = voter.history.ballot == Ballot::default();
-        if self.has_quorum() && has_no_term {
+        let voter_has_no_term = voter.history.ballot == Ballot::default();
+        if self.has_quorum() && voter_has_no_term {
             return false;
         }
         // A candidate that is still catching up from a snapshot has events, but not the notes that were
         // written between them. So a voter with fewer events but a later record may have a note that the
         // candidate lacks.
         let is_same_term = voter.history.ballot == self.own.history.ballot;
-        let has_later_notes = self.needs_snapshot && is_same_term && voter.record > self.own.record;
-        !has_later_notes
+        let might_lack_notes = self.needs_snapshot && is_same_term && voter.record > self.own.record;
+        !might_lack_notes
     }
 
     /// Whether the log's last record, whose headers are `last`, shows that the stream may have moved on
@@ -310,7 +311,8 @@ impl Candidate {
     /// Returns the voters of the new term, under their current names.
     pub(super) fn next_voters(&self, responses: &[Standing]) -> Roster {
         if self.voters.len() < MIN_QUORUM_VOTERS {
-            // No quorum is required, so the election may drop voters, and add the candidate.
+            // With fewer than three voters, there is no majority to preserve. So the election drops the
+            // voters that are absent or not attached, and adds the candidate.
             return self.attached_voters(responses).with(&self.own.node, self.own.instance);
         }
         // The voters stay the same. Each one that has responded gets the name that its node has now.

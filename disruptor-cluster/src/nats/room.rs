@@ -70,10 +70,12 @@ impl Room {
     }
 
     /// Decides how to get disk space after the journal has failed. `apply` carries the decision out when the
-    /// stream is next opened. If a leader serves, which means that it accepts events, retention may then
-    /// remove the events that the leader has removed. If none serves, the replica uses its reserve.
+    /// stream is next opened:
     ///
-    /// Call this while the stream is still open, so that its retention runs during the wait in here.
+    /// - If a leader serves (accepts events), this replica's retention removes what that leader has removed.
+    /// - If no leader serves, this replica uses its reserve.
+    ///
+    /// This function waits. Call it before closing the stream, so that retention runs during the wait.
     pub(super) async fn seek(&mut self, rpc: &Rpc, lease: Duration) {
         // Listen for the heartbeat of a serving leader, for up to half of `lease`. The sleep makes this take
         // at least `RETRY_DELAY`, which gives retention time to run.

@@ -94,8 +94,8 @@ impl StreamCore {
     pub(crate) fn pause_retention(&self) -> RetentionPause<'_> {
         // With shared retention, the leader proposes no removal while this count is above 0.
         lock(&self.retention.state).pauses += 1;
-        // Without shared retention, the journal decides by itself, if there is a limit by age or size. A
-        // reader at the oldest event stops it, because it removes no segment that is being read.
+        // Without shared retention, the journal applies any limit by age or size by itself. The journal
+        // removes no segment that is being read, so a reader at the oldest event keeps all segments.
         let journal_decides = self.retention_period().is_some() && !self.options.shares_retention;
         let reader = if journal_decides { self.follow_oldest() } else { None };
         RetentionPause { core: self, _oldest: reader }
@@ -130,6 +130,7 @@ impl StreamCore {
         }
         let first = self.signal.committed();
         assert!(holds.back().is_none_or(|last| last.first <= first), "the oldest hold keeps the most");
+        // The slack lets the following requests return above, without a hold of their own.
         holds.push_back(Hold { first, until: until + HOLD_SLACK });
         drop(holds);
         self.update_retention();
@@ -151,17 +152,17 @@ impl StreamCore {
     /// [`propose_retention`](Self::propose_retention), which drops the proposal if the counter has risen
     /// since.
     pub(super) fn retention_round(&self) -> u64 {
-        self.shared_retention().round
+        self.retention_state().round
     }
 
-    fn shared_retention(&self) -> State {
+    fn retention_state(&self) -> State {
         *lock(&self.retention.state)
     }
 
     /// Tells the journal which events it must keep, and which it may remove. A standby also hides the events
     /// that its leader has let expire.
     pub(crate) fn update_retention(&self) {
-        let State { leads, proposed, decided, .. } = self.shared_retention();
+        let State { leads, proposed, decided, .. } = self.retention_state();
         // The events below `released` have expired on the leader, so this replica may remove them too.
         let released = decided.max(self.released_to_standby());
         // A standby's copies of the consumers' positions can lag, and must not keep those events. So on a
@@ -221,7 +222,7 @@ impl StreamCore {
     /// events, but the leader has let them expire. Returns 0 if retention isn't shared.
     pub(crate) fn first_visible(&self) -> Sequence {
         // A standby that lags may not have committed the leader's first event yet.
-        self.shared_retention().first.min(self.signal.committed())
+        self.retention_state().first.min(self.signal.committed())
     }
 
     /// Loads the proposal from the retention note. `is_decided` is true if the note has just come from the
@@ -244,11 +245,11 @@ impl StreamCore {
     /// Sets whether this replica is the leader, which decides which events all replicas keep. Does nothing
     /// without shared retention.
     pub(crate) fn lead_retention(&self, leads: bool) {
-        if !self.options.shares_retention || self.shared_retention().leads == leads {
+        if !self.options.shares_retention || self.retention_state().leads == leads {
             return;
         }
         self.change_retention_role(leads);
-        // On a standby, this proposes nothing.
+        // A new leader makes all replicas begin at its own oldest event. On a standby, this proposes nothing.
         self.propose_oldest_event();
         self.update_retention();
     }
@@ -257,15 +258,15 @@ impl StreamCore {
     fn change_retention_role(&self, leads: bool) {
         let mut state = lock(&self.retention.state);
         state.leads = leads;
-        // The new round drops a proposal that was begun in the old role. A consumer that needs its events may
-        // have arrived since.
+        // The new round drops a proposal that was begun in the old role. A consumer might have arrived since,
+        // and need the events that the proposal would remove.
         state.round += 1;
         if leads {
             // Hide all events below the proposal. As a standby, this replica may have shown some of them.
             state.first = state.proposed;
-            // A proposal that isn't decided yet must be replicated first, and a new leader replicates all its
-            // notes again. `announce` counts one more save of a note, and returns the total. Once that many
-            // saves are replicated, `confirm_retention` decides the proposal.
+            // An open proposal is decided only once its note is replicated. The note needn't be saved again,
+            // because a new leader replicates all its notes. `announce` only counts one more save, and
+            // returns the total. `confirm_retention` decides the proposal once that many are replicated.
             let has_open_proposal = state.proposed > state.decided;
             state.saves_needed = if has_open_proposal { self.notes.announce() } else { 0 };
         }
@@ -284,7 +285,7 @@ impl StreamCore {
 
     /// Whether this replica is the leader, and `first` would let more events expire than its last proposal.
     pub(super) fn may_propose(&self, first: Sequence) -> bool {
-        let state = self.shared_retention();
+        let state = self.retention_state();
         state.leads && first > state.proposed
     }
 

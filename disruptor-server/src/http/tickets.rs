@@ -125,8 +125,8 @@ async fn sign_ticket(
     query: TicketQuery,
     expiry: u64,
 ) -> Result<String, ApiError> {
-    // A user's ticket is always signed for the pipeline's plain name, even with `connect`. It covers the
-    // whole service, which includes connecting.
+    // `connect` limits a ticket to opening a service's connection. A user's ticket, which has a `subject`,
+    // ignores `connect`: it is always signed for the whole service, which includes connecting.
     let only_connects = query.connect == Some(true) && query.subject.is_none();
     let purpose = ticket_purpose(pipeline, only_connects);
     let issue = move || app.settings().ticket_keys.issue(&grant, &purpose, query.subject.as_deref(), expiry);

@@ -134,8 +134,8 @@ pub(crate) struct Connect<R> {
 
 /// The callers that are waiting.
 pub(crate) struct Callers<R> {
-    /// The callers of new calls, by ascending sequence.
-    new: VecDeque<Caller<R>>,
+    /// The callers of calls that aren't retries, by ascending sequence.
+    new_calls: VecDeque<Caller<R>>,
     /// True if the last caller has a block that may take further calls.
     has_open_block: bool,
     /// The callers whose id was already in the log.
@@ -145,7 +145,7 @@ pub(crate) struct Callers<R> {
 
 impl<R> Callers<R> {
     pub(crate) fn new() -> Self {
-        Self { new: VecDeque::new(), has_open_block: false, retries: Vec::new(), connects: Vec::new() }
+        Self { new_calls: VecDeque::new(), has_open_block: false, retries: Vec::new(), connects: Vec::new() }
     }
 
     /// Registers `target` for the replies to the calls with the sequences `first..=receipt.sequence()`.
@@ -155,7 +155,7 @@ impl<R> Callers<R> {
         let end = receipt.sequence() + 1;
         assert!(first < end, "a caller waits for at least one call");
         let receipt = receipt.clone();
-        self.new.push_back(Caller { next: first, end, is_cut: false, receipt, target });
+        self.new_calls.push_back(Caller { next: first, end, is_cut: false, receipt, target });
     }
 
     /// Adds the caller of the receipt's call. Consecutive single calls share a block of answers, so most of
@@ -167,7 +167,7 @@ impl<R> Callers<R> {
             self.push(sequence, receipt, Target::Singles(Promise::new()));
             self.has_open_block = true;
         }
-        let Some(Caller { end, target: Target::Singles(promise), .. }) = self.new.back_mut() else {
+        let Some(Caller { end, target: Target::Singles(promise), .. }) = self.new_calls.back_mut() else {
             unreachable!("the last caller has an open block")
         };
         *end = sequence + 1;
@@ -180,7 +180,7 @@ impl<R> Callers<R> {
         if !self.has_open_block {
             return false;
         }
-        let Some(last) = self.new.back() else { return false };
+        let Some(last) = self.new_calls.back() else { return false };
         let is_consecutive = last.end == sequence;
         let has_room = last.end - last.next < MAX_BLOCK_CALLS;
         // A block has only one receipt to tell which of its calls are lost, so it can't span two journals.
@@ -191,7 +191,9 @@ impl<R> Callers<R> {
     /// block. This starts the timeouts of the block's calls.
     pub(crate) fn seal(&mut self) {
         let had_open_block = std::mem::take(&mut self.has_open_block);
-        if had_open_block && let Some(Caller { target: Target::Singles(promise), .. }) = self.new.back() {
+        if had_open_block
+            && let Some(Caller { target: Target::Singles(promise), .. }) = self.new_calls.back()
+        {
             promise.seal();
         }
     }
@@ -201,7 +203,7 @@ impl<R> Callers<R> {
         // Close the open block of `later`, which starts the timeouts of its calls. No call can join that
         // block once it has moved.
         later.seal();
-        self.new.append(&mut later.new);
+        self.new_calls.append(&mut later.new_calls);
         self.retries.append(&mut later.retries);
         self.connects.append(&mut later.connects);
     }
@@ -220,18 +222,18 @@ impl<R> Callers<R> {
 
     /// The part of `fail_lost` for the callers of new calls.
     fn fail_lost_new_calls(&mut self) {
-        let Some(oldest) = self.new.front() else { return };
+        let Some(oldest) = self.new_calls.front() else { return };
         // A failed journal is replaced by a new one. So if the oldest caller's journal hasn't failed, no
         // later caller has lost a call either.
         if oldest.receipt.lost_from().is_none() {
             return;
         }
-        for mut caller in std::mem::take(&mut self.new) {
+        for mut caller in std::mem::take(&mut self.new_calls) {
             caller.cut_lost_calls();
             if caller.awaits_replies() {
-                // Its remaining calls are in the log, and still get replies. If it also has lost calls,
-                // `answer` fails those after the last reply.
-                self.new.push_back(caller);
+                // The caller's remaining calls are in the log, and still get replies. After the last of those
+                // replies, `remove_oldest` fails any lost calls.
+                self.new_calls.push_back(caller);
             } else {
                 caller.fail(&CallError::lost());
             }
@@ -240,17 +242,18 @@ impl<R> Callers<R> {
 
     /// Returns the sequence of the first call that needs a reply, or `Sequence::MAX` if nobody waits.
     pub(crate) fn next(&self) -> Sequence {
-        self.new.front().map_or(Sequence::MAX, |caller| caller.next)
+        self.new_calls.front().map_or(Sequence::MAX, |caller| caller.next)
     }
 
     /// Passes on the replies to consecutive calls, starting with the call at `sequence`. Some of these calls
     /// may have no caller.
     pub(crate) fn answer(&mut self, mut sequence: Sequence, replies: &mut impl ExactSizeIterator<Item = R>) {
-        while let Some(caller) = self.new.front_mut()
+        while let Some(caller) = self.new_calls.front_mut()
             && caller.next < sequence + replies.len() as Sequence
         {
             if caller.next < sequence {
-                // Its next call got no reply. A caller gets its replies in order, so it can get no more.
+                // The replies have passed this caller's next call without answering it. A caller gets its
+                // replies in order, so it can get no more. `remove_oldest` fails its calls as lost.
                 self.remove_oldest();
                 continue;
             }
@@ -266,7 +269,7 @@ impl<R> Callers<R> {
 
     /// Removes the oldest caller of new calls. Any of its calls that have no reply fail as lost.
     fn remove_oldest(&mut self) {
-        let caller = self.new.pop_front().expect("the queue isn't empty");
+        let caller = self.new_calls.pop_front().expect("the queue isn't empty");
         let has_lost_calls_in_disk_failure = caller.is_cut;
         if has_lost_calls_in_disk_failure || caller.awaits_replies() {
             caller.fail(&CallError::lost());
@@ -281,7 +284,7 @@ impl<R> Callers<R> {
     pub(crate) fn interrupt(self, reason: &dyn std::fmt::Display, refused: Option<Sequence>) {
         let interrupted = CallError::interrupted(reason);
         let refusal = CallError::Invalid { reason: reason.to_string() };
-        for mut caller in self.new {
+        for mut caller in self.new_calls {
             if let Some(refused) = refused {
                 caller.refuse_single(refused, &refusal, &interrupted);
             }

@@ -131,7 +131,7 @@ impl<D: Declaration> Builder<D> {
                         "the service runs {build}, but this process has {own}: use the same build for both"
                     ));
                 }
-                // The connection has closed, or the message is unexpected. The caller connects again.
+                // The connection has closed, or the message is unexpected. `join_runs` connects again.
                 _ => return Ok(()),
             }
         }
@@ -153,7 +153,7 @@ impl<D: Declaration> Builder<D> {
         let effects = EffectPort::unstored::<D>();
         let ports = Arc::new(Ports::new::<D>(effects, Default::default(), Arc::default(), sender));
         let uplink = open_uplink(stream, &ports)?;
-        apply(&start.status, &ports);
+        copy_status(&start.status, &ports);
         let interval = progress_interval(&start.stages, &ports);
         let launched = match self.launch_accepted(start, states, &ports) {
             Ok(launched) => launched,
@@ -235,10 +235,11 @@ impl<D: Declaration> Builder<D> {
         ports: &'scope Arc<Ports>,
     ) -> Result<(), String> {
         let config = &self.config;
-        // This thread joins the other runs, because joining clones the handlers, which stay on this thread.
+        // The new thread gets the side run, and not the other runs. Joining a run clones the handlers, and
+        // they stay on the current thread.
         let thread = thread::Builder::new().name(format!("{}/side-run", D::NAME));
         match thread.spawn_scoped(scope, move || handle_until_end(config, reader, uplink, ports)) {
-            Ok(side_run) => self.join_runs(offer, &|| !side_run.is_finished()),
+            Ok(side_thread) => self.join_runs(offer, &|| !side_thread.is_finished()),
             Err(error) => {
                 uplink.tell(ports, &Up::Failed(Failure::storage(error)), &[]);
                 Ok(())
@@ -292,7 +293,7 @@ fn handle_until_end(config: &Config, mut reader: impl Read, uplink: &Arc<Uplink>
 /// Waits for a message of the main process, and acts on it. Returns false if the run has ended.
 fn handle_next(config: &Config, reader: impl Read, uplink: &Arc<Uplink>, ports: &Arc<Ports>) -> bool {
     match message::read(reader) {
-        Ok((Down::Status(status), _)) => apply(&status, ports),
+        Ok((Down::Status(status), _)) => copy_status(&status, ports),
         // The caller and the session of a slot. They come through the socket, because the slot has only an
         // index.
         Ok((Down::Identity(identity), _)) => _ = ports.identities.push(identity),
@@ -309,7 +310,7 @@ fn handle_next(config: &Config, reader: impl Read, uplink: &Arc<Uplink>, ports: 
 }
 
 /// Copies the main process's status into this process's ports.
-fn apply(status: &Status, ports: &Ports) {
+fn copy_status(status: &Status, ports: &Ports) {
     for (port, (next, is_unknown_to_leader)) in ports.effects.iter().zip(&status.effects) {
         port.advance(*next);
         port.is_unknown_to_leader.set(*is_unknown_to_leader);
@@ -318,7 +319,8 @@ fn apply(status: &Status, ports: &Ports) {
     ports.is_live.set(status.is_live);
     ports.has_side_run.set(status.has_side_run);
     if status.is_aside {
-        // Only the main process reads how far a side run's collector has come, so any number will do here.
+        // `set_aside` records how far the run's collector has come. Only the main process reads that number,
+        // so any value will do here.
         let processed = || 0;
         ports.side_run.set_aside(processed);
     }

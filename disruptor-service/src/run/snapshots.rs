@@ -68,7 +68,7 @@ struct Occasion {
     /// Whether the other replicas take a snapshot at the same sequence.
     is_logged: bool,
     /// Whether this replica is the leader, and has replayed its log.
-    is_live: bool,
+    is_live_leader: bool,
 }
 
 /// The bytes of a worker's state, or why it can't be encoded.
@@ -161,7 +161,7 @@ impl<D: Declaration> SnapshotWriter<D> {
                 interval: previous_began.elapsed(),
                 began: Instant::now(),
                 is_logged,
-                is_live: self.handle.ports.is_live.get(),
+                is_live_leader: self.handle.ports.is_live.get(),
             };
             previous_began = occasion.began;
             let saved = match self.collect(parts, cursor, continued, inboxes) {
@@ -214,8 +214,10 @@ impl<D: Declaration> SnapshotWriter<D> {
     }
 
     /// Records what this snapshot has cost, so that the next one can choose between a clone and a replay.
-    /// `took` is the snapshot's duration, and `interval` is the time from the previous snapshot's start to
-    /// its own. If a replay has been too slow to keep up with the calls, a snapshot by clone is requested.
+    /// Requests a snapshot by clone if a replay has been too slow to keep up with the calls.
+    ///
+    /// `measured` has the size of the states and the stages' longest pause. `took` is the duration of the
+    /// whole snapshot. `interval` is the time between the starts of the previous snapshot and this one.
     fn note_cost(&self, measured: Sizing, took: Duration, interval: Duration) {
         let ports = &self.handle.ports;
         if !ports.is_snapshot_replayed.get() {
@@ -287,8 +289,8 @@ impl<D: Declaration> SnapshotWriter<D> {
         Ok(Collected { snapshot, pause, digest: received.digest })
     }
 
-    /// Encodes the state of each worker, in the order of the workers. For a snapshot by replay, the states
-    /// come from replaying the log up to `next`, and otherwise they are those that the workers have `sent`.
+    /// Encodes the state of each worker, in the order of the workers. For a snapshot by clone, `sent` has the
+    /// states. For a snapshot by replay, `sent` has only checks, and `replay` computes the states at `next`.
     fn encode_states(
         &self,
         sent: Vec<FrozenState>,
@@ -362,9 +364,9 @@ impl<D: Declaration> SnapshotWriter<D> {
     /// Whether an effect still has to handle a call below `next`, or has an uncommitted follow-up call for
     /// one.
     fn has_work_below(&self, effect: &EffectPort, next: Sequence) -> bool {
-        // The position matters only if there is a side run: an earlier run that was set aside for a stuck
-        // effect, and that runs the effects in place of this run. Otherwise the effects have reached `next`,
-        // because they have sent their parts.
+        // Normally the effect has reached `next`, because it has sent its part of the snapshot. The exception
+        // is a side run: an earlier run that was set aside for a stuck effect. That run does the effects'
+        // work in place of this run, and can be behind.
         if self.handle.ports.has_side_run.get() && effect.next() < next {
             return true;
         }
@@ -389,8 +391,8 @@ impl<D: Declaration> SnapshotWriter<D> {
         // If retention has emptied the output stream, a recovery uses the stream's first sequence as the
         // number of outputs so far. That is right only if the stream has had exactly the `count` outputs that
         // were produced before the snapshot.
-        let has_no_other_events = self.outputs.committed() == count && self.outputs.next_sequence() == count;
-        if !has_no_other_events || self.outputs.retention_age().is_none() {
+        let ends_at_snapshot = self.outputs.committed() == count && self.outputs.next_sequence() == count;
+        if !ends_at_snapshot || self.outputs.retention_age().is_none() {
             return Ok(());
         }
         let is_last_output_held = self.outputs_hold.get() < count;
@@ -409,9 +411,9 @@ impl<D: Declaration> SnapshotWriter<D> {
             self.handle.ports.fail(failure);
         }
         self.shared.update(|current| {
-            // The problem may be a damaged snapshot that the recovery has ignored, and only a new snapshot
-            // replaces that one. A snapshot up to `recovery_to` isn't new: the recovery has replayed an old
-            // `Entry::Snapshot`.
+            // `snapshot_problem` might report a damaged snapshot that the recovery has ignored. Only a new
+            // snapshot replaces the damaged one. The recovery ends at `recovery_to`, so a snapshot up to
+            // there isn't new: it comes from replaying an old `Entry::Snapshot`.
             let is_new_snapshot = hash.next > current.status.recovery_to;
             if is_new_snapshot {
                 current.status.snapshot_problem = None;
@@ -420,7 +422,8 @@ impl<D: Declaration> SnapshotWriter<D> {
     }
 
     /// The leader saves the snapshot, and returns its status. A standby only compares the hash, and returns
-    /// `None`, because it receives the leader's snapshot.
+    /// `None`, because it receives the leader's snapshot. A leader that still replays its log only compares,
+    /// too.
     fn save_or_verify(
         &mut self,
         snapshot: Snapshot,
@@ -429,8 +432,7 @@ impl<D: Declaration> SnapshotWriter<D> {
         occasion: &Occasion,
     ) -> Result<Option<SnapshotStatus>, Failure> {
         let hash = SnapshotHash { next: snapshot.cursor.next, build: self.shared.config.version, hash };
-        let is_live_leader = occasion.is_live;
-        if !is_live_leader {
+        if !occasion.is_live_leader {
             self.compare_with_leader(hash);
             return Ok(None);
         }

@@ -132,6 +132,7 @@ impl<'a, D: Declaration> World<'a, D> {
             Step::Leave(client) => self.clients.leave(*client),
             Step::Retry(calls) => self.retry(*calls, report)?,
             Step::Wait(millis) => self.wait_until(self.clock.saturating_add(nanos(millis)), report)?,
+            // Unlike in a wait, no timer fires on the way.
             Step::Outage(millis) => self.clock = self.clock.saturating_add(nanos(millis)),
             Step::Snapshot => self.snapshot(report)?,
             Step::Crash(entries_to_repeat) => {
@@ -140,7 +141,7 @@ impl<'a, D: Declaration> World<'a, D> {
                 // The effects of the last entries may run again.
                 self.take_over(self.end().saturating_sub_unsigned(*entries_to_repeat))?;
             }
-            Step::Follow => self.follow()?,
+            Step::Follow => self.catch_up_standby()?,
             Step::Failover(millis) => self.fail_over(nanos(millis), report)?,
             Step::Upgrade if self.version < self.max_version => {
                 self.version += 1;
@@ -157,8 +158,10 @@ impl<'a, D: Declaration> World<'a, D> {
                 self.twin.follow(&self.disk.log, self.disk.log.len() as Sequence)?;
                 self.compare_states()?;
             }
+            // Check that no result in the log changes as real time passes.
             Step::Clock => clock::check(self.checks, &self.disk)?,
             Step::Process => {
+                // Check that a second process gets the log's results. `check` returns whether it could check.
                 if let Some(process) = self.second_process {
                     report.processes += u64::from(process.check(self.checks, &self.disk)?);
                 }
@@ -195,14 +198,14 @@ impl<'a, D: Declaration> World<'a, D> {
     /// times, for at most `MAX_TICKS` rounds. Whatever is still due after that happens late.
     fn wait_until(&mut self, until: u64, report: &mut Report) -> Result<(), Found> {
         for _ in 0..MAX_TICKS {
-            let expiry = lock(self.leader.machine.sessions()).next_deadline().unwrap_or(NEVER);
-            let due = self.leader.machine.due().first();
-            let first = due.min(expiry);
+            let next_expiry = lock(self.leader.machine.sessions()).next_deadline().unwrap_or(NEVER);
+            let next_timer = self.leader.machine.due().first();
+            let first = next_timer.min(next_expiry);
             if first > until || first == NEVER {
                 break;
             }
             self.clock = self.clock.max(first);
-            if due <= expiry { self.fire(report)? } else { self.close_sessions(report)? }
+            if next_timer <= next_expiry { self.fire(report)? } else { self.close_sessions(report)? }
         }
         self.clock = until;
         Ok(())
@@ -221,7 +224,7 @@ impl<'a, D: Declaration> World<'a, D> {
 
     /// Logs how far the clients have received their sessions' messages, and lets the standby catch up. The
     /// effects of all entries count as done from then on.
-    fn follow(&mut self) -> Result<(), Found> {
+    fn catch_up_standby(&mut self) -> Result<(), Found> {
         let received = lock(self.leader.machine.sessions()).take_received(usize::MAX);
         if !received.is_empty() {
             self.append(Written::Received(received), self.clock)?;
@@ -235,8 +238,8 @@ impl<'a, D: Declaration> World<'a, D> {
     fn fail_over(&mut self, behind_nanos: u64, report: &mut Report) -> Result<(), Found> {
         report.failovers += 1;
         report.restarts += 1;
-        let joined = self.restart()?;
-        self.leader = std::mem::replace(&mut self.standby, joined);
+        let new_standby = self.restart()?;
+        self.leader = std::mem::replace(&mut self.standby, new_standby);
         self.clock = self.clock.saturating_sub(behind_nanos);
         // The old leader may not have run the last entry's effects.
         self.take_over(self.end() - 1)
@@ -245,8 +248,8 @@ impl<'a, D: Declaration> World<'a, D> {
     /// Logs the scheduled calls that are due, because they must come before a client's next entry. Plain
     /// timers alone need no tick here, because the client's entry fires them.
     fn fire_due_calls(&mut self, report: &mut Report) -> Result<(), Found> {
-        // One `fire` logs either a tick for earlier plain timers, or a limited number of calls. These calls
-        // may schedule further ones, so repeat it.
+        // One `fire` logs either a tick for earlier plain timers, or a limited number of calls, which can
+        // schedule further calls. So run several rounds. Once no call is due, the remaining ones do nothing.
         for _ in 0..MAX_OWN_CALL_ROUNDS {
             let first_call_time = self.leader.machine.due().call;
             if first_call_time <= self.clock {
@@ -338,8 +341,8 @@ impl<'a, D: Declaration> World<'a, D> {
         Ok(())
     }
 
-    /// Logs one follow-up call, unless the log has it already. Its `cause` is the entry for which the effect
-    /// made the call, and the call's index among those for that entry.
+    /// Logs one follow-up call, unless the log has it already. `origin` has the effect and the call's
+    /// *cause*: the entry that the effect was handling, and the call's index among those for that entry.
     fn log_follow_up(&mut self, origin: Origin, input: Vec<u8>, report: &mut Report) -> Result<(), Found> {
         let Origin::Effect(effect, cause) = origin else { unreachable!("an effect has made the call") };
         // An effect that runs again after a crash or a failover repeats its calls. An effect's causes ascend,
@@ -514,9 +517,9 @@ impl<D: Declaration> Simulated for World<'_, D> {
         report: &mut Report,
     ) -> Result<Position, Found> {
         let max_bytes = self.max_input_bytes.saturating_sub(MESSAGE_ENVELOPE_BYTES);
-        // There are no entries if the batch doesn't begin at the inbox, as when it arrives a second time.
-        // They end before a message that is too large or can't be decoded, and it is an error if that is the
-        // first.
+        // `entries` is empty if the batch doesn't begin at the inbox, for example because it is a repeat.
+        // It ends before the first message that is too large or can't be decoded. If the batch begins with
+        // such a message, the result is an error.
         let entries = batch.entries::<D>(sender.as_str(), self.channels().inbox(sender.as_str()), max_bytes);
         let refused =
             |reason| Found(Fault::Encoding, format!("A channel from `{}` is stuck: {reason}", sender.name()));

@@ -45,7 +45,8 @@ impl Leading<'_> {
     }
 
     /// Sends a record, and adds it to the records in flight, without waiting for JetStream's response. If the
-    /// sending fails, the record counts as lost. If a term is given, the record starts the next epoch.
+    /// sending fails, the record counts as lost. With a `term`, the record names that term, and starts the
+    /// next epoch.
     pub(super) async fn send(&mut self, message: Bytes, content: Content, term: Option<&Term>) {
         let bytes = message.len();
         let epoch = self.checkpoint.epoch() + u64::from(term.is_some());
@@ -59,6 +60,8 @@ impl Leading<'_> {
         match self.log.append(message, &stamp, self.sent.number).await {
             Ok(response) => {
                 self.sent = Mark { number: self.sent.number + 1, checksum: stamp.checksum() };
+                // `self.bytes` counts what is in flight. `unstored_bytes` counts what the checkpoint on this
+                // node's disk doesn't cover, and helps `store_if_due` decide when to store it again.
                 self.bytes += bytes;
                 self.unstored_bytes += bytes as u64;
                 self.flights.push_back(Flight { response, number: self.sent.number, bytes, stamp, content });
@@ -98,7 +101,8 @@ impl Leading<'_> {
             Err(error) => self.mark_lost(&Error::nats("write to the log", error)),
         }
         if is_handover && !self.is_lost {
-            // Announce the record with a last heartbeat, so that the next leader reads it immediately.
+            // Announce the record with a last heartbeat, so that the next leader reads it immediately. `beat`
+            // would name the checkpoint's record, and the checkpoint stays before a handover record.
             self.beat_at(self.sent).await;
             return Some(self.after_end());
         }

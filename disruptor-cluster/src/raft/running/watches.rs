@@ -16,17 +16,19 @@ use crate::raft::transport::watchers::Watcher;
 /// A follower that lacks a committed entry for this long is told where the leader's events end.
 const LAG_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Marks a follower as gone when its call ends, even if the connection fails.
-struct Leaving<'a> {
+/// A follower's call that the leader holds open. Dropping it marks the follower as gone, however the call has
+/// ended.
+struct OpenCall<'a> {
     leader: &'a Replica,
     follower: ReplicaId,
     call: u64,
 }
 
-impl Drop for Leaving<'_> {
+impl Drop for OpenCall<'_> {
     fn drop(&mut self) {
-        // A follower whose connection has broken may elect another leader at once. So this leader can't rely
-        // on its lease, and must ask a majority the next time that it confirms its lead.
+        // The call might have ended because its connection broke, and the follower can then elect another
+        // leader at once. So after every call, this leader stops relying on its lease, and asks a majority
+        // the next time that it confirms its lead.
         self.leader.give_up_lease();
         self.leader.watchers.send_modify(|all| {
             // The follower isn't gone if a newer call has replaced this one.
@@ -55,14 +57,15 @@ impl Replica {
         let this_call = self.add_watcher(caller, report)?;
         let caller_has_no_view = known.is_none();
         if caller_has_no_view {
-            self.greet(id).await?;
+            // The reply to a heartbeat shows whether the follower has missed or lost entries.
+            self.send_heartbeat_now(id).await?;
         }
         let view = self.wait_for_new_view(caller, &this_call, vote, known).await?;
         let was_unreached = known.is_some_and(|known| !known.is_reached);
         if was_unreached && view.is_reached {
             // The leader sends entries on a connection of its own, and has only just got that connection to
             // the follower. An earlier heartbeat couldn't arrive, so send another.
-            self.greet(id).await?;
+            self.send_heartbeat_now(id).await?;
         }
         Ok(Reply::View(view, self.machine.stream.committed()))
     }
@@ -72,7 +75,7 @@ impl Replica {
     async fn wait_for_new_view(
         &self,
         caller: &Member,
-        this_call: &Leaving<'_>,
+        this_call: &OpenCall<'_>,
         vote: Ballot,
         known: Option<View>,
     ) -> io::Result<View> {
@@ -119,7 +122,7 @@ impl Replica {
 
     /// Counts the caller as present until the result is dropped. This replaces any earlier call from the
     /// caller's disk, which is the id of its data directory. Fails if its replica id belongs to another disk.
-    fn add_watcher(&self, caller: &Member, report: Report) -> io::Result<Leaving<'_>> {
+    fn add_watcher(&self, caller: &Member, report: Report) -> io::Result<OpenCall<'_>> {
         let id = report.replica;
         // A random number tells this call from the follower's earlier and later ones.
         let call = fastrand::u64(..);
@@ -133,7 +136,7 @@ impl Replica {
             all.retain(|_, it| it.member.disk != caller.disk);
             all.insert(id, Watcher { member: caller.clone(), report, call, left: None });
         });
-        Ok(Leaving { leader: self, follower: id, call })
+        Ok(OpenCall { leader: self, follower: id, call })
     }
 
     /// On a leader, lets the followers know whether it lacks a majority. Only a change wakes their calls.
@@ -152,7 +155,7 @@ impl Replica {
         let mut applied = self.machine.next.subscribe();
         let mut serving = self.is_serving.subscribe();
         while self.leading().is_some() {
-            // Events that were applied before this check must not end the wait below.
+            // The check covers the entries that are applied so far, so only later ones may end the `select!`.
             applied.mark_unchanged();
             if self.lags_after_interval(follower).await {
                 return Ok(Reply::Sequence(self.machine.stream.committed()));
@@ -181,7 +184,7 @@ impl Replica {
     /// Makes the leader contact a follower at once: ends openraft's pause between retries to that follower,
     /// and sends a heartbeat. The reply shows whether the follower has missed or lost entries, or has a
     /// higher vote.
-    async fn greet(&self, follower: ReplicaId) -> io::Result<()> {
+    async fn send_heartbeat_now(&self, follower: ReplicaId) -> io::Result<()> {
         self.raft.trigger().reset_backoff([follower]).await.map_err(io::Error::other)?;
         self.raft.trigger().heartbeat().await.map_err(io::Error::other)
     }

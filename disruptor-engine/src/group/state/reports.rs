@@ -84,7 +84,8 @@ impl GroupState {
     /// Leases an event to a worker again, if a crash has made the group forget that delivery. The dispatcher
     /// would otherwise ignore the worker's report. `lease` is the worker's lease, from a run that has ended.
     fn restore_delivery(&mut self, sequence: Sequence, lease: u64) -> Result<(), GroupError> {
-        // Only a range lease can prove the delivery, because its number encodes the events that it covers.
+        // A pull must have been able to deliver the event without saving that, and the lease must prove the
+        // delivery. Only a range lease can prove it, because its number encodes the events that it covers.
         let is_proven = self.may_be_unrecorded(sequence) && lease::covers(lease, sequence);
         if !is_proven {
             return Ok(());

@@ -32,7 +32,7 @@ use crate::pipelines::Hosted;
 
 /// The maximum number of chunks that may be waiting to become durable. The queue's capacity limits the number
 /// of events in them.
-const MAX_WAITING_PARTS: usize = 256;
+const MAX_WAITING_CHUNKS: usize = 256;
 
 /// The read timeout of an NDJSON stream: a year, so effectively none.
 const STREAM_READ_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
@@ -148,7 +148,7 @@ async fn publish_and_commit(
     stops: watch::Receiver<bool>,
     state: &watch::Sender<State>,
 ) -> Result<(), ApiError> {
-    let (receipts, mut waiting) = mpsc::channel::<Sent>(MAX_WAITING_PARTS);
+    let (receipts, mut waiting) = mpsc::channel::<Sent>(MAX_WAITING_CHUNKS);
     let intake =
         Intake { hosted, envelope, memory, receipts, published: 0, last: None, held: None, to_recheck: None };
     let publishing = intake.run(body, linger, stops);
@@ -161,7 +161,8 @@ async fn publish_and_commit(
             publish_result
         }
         Either::Right((commit_result, publishing)) => {
-            // If a commit has failed, return at once, which stops reading the request.
+            // `count_commits` ends first only if a commit has failed, because `intake` keeps the channel
+            // open. Return at once, which stops reading the request.
             commit_result?;
             publishing.await
         }
@@ -220,6 +221,7 @@ impl Intake<'_> {
             return Err(failure);
         }
         self.publish_held(END_OF_REQUEST).await?;
+        // After a silence, the last events are published already, without being marked as the request's end.
         self.recheck_last_events()
     }
 
@@ -308,13 +310,14 @@ impl Intake<'_> {
         self.publish_held(Some(Next::Event)).await?;
         self.reserve_for(&events).await?;
         self.held = Some(events);
-        // The earlier events have turned out not to be the request's last, so they need no second check.
+        // Any events that were published after a silence have turned out not to be the request's last. So
+        // `recheck_last_events` must not check them.
         self.to_recheck = None;
         if self.envelope.has_key() {
             // With an idempotency key, each event is stored with whether more follow, which isn't known yet.
             return Ok(());
         }
-        // Without a key, it doesn't matter what follows.
+        // Without a key, it doesn't matter what follows, so publish the events that were just put in `held`.
         self.publish_held(None).await
     }
 
