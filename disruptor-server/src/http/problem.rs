@@ -268,9 +268,8 @@ fn conflict(actual: Option<Sequence>) -> ApiError {
     failure.help("read the new events, and then publish with the sequence of the last event")
 }
 
-/// The error for a conditional append whose key has no event from `first` on. Retention has removed the
-/// earlier events, so it is unknown whether the key had any. This is the events' key, and not an idempotency
-/// key.
+/// The error for an append whose condition on an event key can't be checked. No retained event has that key,
+/// but one of the events before `first`, which retention has removed, might have had it.
 fn history_removed(first: Sequence) -> ApiError {
     let detail = format!(
         "the condition can't be checked, because the key has no retained event, and retention has removed \
@@ -304,6 +303,8 @@ impl From<CommitError> for ApiError {
                 Self::later("the journal failed before the events were on the disk").help("send them again")
             }
             CommitError::Closed => closed(),
+            // Without replication, `Timeout` means a broken journal (see `Receipt::committed_unless_broken`).
+            // `explain_failed_commit` reports a replicated pipeline's timeout itself.
             CommitError::Timeout => {
                 Self::later("the journal has failed, and it is unknown whether the events are on the disk")
                     .help("send them again with the same Idempotency-Key")

@@ -20,8 +20,8 @@ use crate::stored::entry::{ClientCall, Origin};
 #[derive(Default)]
 pub(super) struct Clients {
     clients: BTreeMap<u64, Client>,
-    /// The number of ids that clients have taken. Each session has a new one.
-    ids: u128,
+    /// The last id that a client has taken, or 0. Each session has a new one.
+    last_id: u128,
     /// The messages of each open session, from its start.
     open: BTreeMap<Session, Vec<Vec<u8>>>,
 }
@@ -85,8 +85,8 @@ impl Clients {
     /// Drops the client's connection, if it has one, and connects the client to its open session. Returns
     /// `None` if that works.
     ///
-    /// If the client has no open session as this `caller`, it gets a new id, which is returned. Then log the
-    /// opening of a session for that id, and call this again.
+    /// If the client has no open session as this `caller`, this gives it a new id, and returns that id. The
+    /// simulation must then log the opening of a session for the id, and call this again.
     pub(super) fn connect(
         &mut self,
         number: u64,
@@ -99,11 +99,11 @@ impl Clients {
         if has_resumed {
             return Ok(None);
         }
-        self.ids += 1;
+        self.last_id += 1;
         let client =
-            Client { id: self.ids, caller: caller.clone(), resume: Resume::default(), attachment: None };
+            Client { id: self.last_id, caller: caller.clone(), resume: Resume::default(), attachment: None };
         self.clients.insert(number, client);
-        Ok(Some(self.ids))
+        Ok(Some(self.last_id))
     }
 
     /// Attaches a client to its session. Returns false if it has no open session as this `caller`. Fails if

@@ -115,7 +115,7 @@ pub(in crate::membership) struct Copies {
     /// How many more parts the node may request in this gossip interval.
     parts_left: usize,
     /// The latest change number that this node has announced.
-    spread: u64,
+    last_announced: u64,
     /// How often a copy has changed.
     revision: u64,
 }
@@ -124,9 +124,9 @@ impl Copies {
     pub(super) fn new(news: News) -> Self {
         let copies = HashMap::new();
         let requests = BTreeMap::new();
-        // `spread` begins at 1, because change 1 needs no announcement. Every list has that change, and other
-        // nodes request it as soon as they learn of this node.
-        Self { news, copies, requests, parts_left: MAX_PARTS_PER_ROUND, spread: 1, revision: 0 }
+        // `last_announced` begins at 1, because change 1 needs no announcement. Every list has that change,
+        // and other nodes request it as soon as they learn of this node.
+        Self { news, copies, requests, parts_left: MAX_PARTS_PER_ROUND, last_announced: 1, revision: 0 }
     }
 
     pub(in crate::membership) fn get(&self, session: u64) -> Option<&Copied> {
@@ -170,7 +170,7 @@ impl Copies {
     /// latest change again, under that id.
     pub(super) fn change_own(&mut self, session: u64) {
         self.news.with(|latest| latest.changes.insert(session, 0));
-        self.spread = 0;
+        self.last_announced = 0;
     }
 
     /// Drops the copies of nodes that this one no longer knows.
@@ -198,8 +198,8 @@ impl Node {
     /// Broadcasts the number of this node's latest change, unless it has done so already.
     fn announce_change(&mut self) {
         let last = self.services.last();
-        if self.copies.spread < last {
-            self.copies.spread = last;
+        if self.copies.last_announced < last {
+            self.copies.last_announced = last;
             let mut item = vec![CHANGED];
             item.extend(self.identity().session.to_be_bytes());
             item.extend(last.to_be_bytes());

@@ -87,6 +87,8 @@ impl Leading<'_> {
                 self.commit_gathered_notes().await?;
                 self.may_send_events()
             }
+            // No new events may be sent. `handle_next` still sends the remaining chunks, and handles the
+            // responses to the records in flight.
             Phase::Chunks | Phase::Draining => false,
             Phase::Drained => {
                 self.run_waiting_job().await;
@@ -102,8 +104,8 @@ impl Leading<'_> {
         if !self.event_parts.is_empty() {
             return Phase::Chunks;
         }
-        // Two jobs are safe only while no record is in flight: moving the log's leadership to another NATS
-        // server, and changing the voters.
+        // Two jobs are safe only while no record is in flight. One is the *leader check*, which moves the
+        // log's leadership away from the local NATS server. The other is a change of the voters.
         let is_job_waiting = self.is_leader_check_due() || self.next_voters.is_some();
         if !is_job_waiting {
             return Phase::Open;

@@ -89,7 +89,8 @@ fn locate(stage: &FileStage, context: &Context<'_>) -> Location {
     } else {
         own.join(format!("{name}.ledger"))
     };
-    // If the stage has handled events but has no ledger, an older version of the server wrote its files.
+    // `has_run` matters only if the ledger is missing. If the stage has handled events nevertheless, an older
+    // version of the server wrote its files.
     let has_run = context.stream.consumers().iter().any(|it| it.name == name && it.position > 0);
     let is_private = stage.directory.is_none();
     Location { directory, ledger, home: context.directory.to_owned(), owner, is_private, has_run }
@@ -122,9 +123,8 @@ struct Files {
     ledger: Ledger,
     rotate_bytes: u64,
     keep: Option<u32>,
-    /// Whether a file was created since old files were last removed, so that the limit `keep` must be applied
-    /// again.
-    has_new_file: bool,
+    /// Whether the limit `keep` must be applied, because the stage has just opened or has created a file.
+    must_remove_old_files: bool,
     current: Option<Current>,
     /// Events up to this sequence may already have been written.
     maybe_written_up_to: Sequence,
@@ -132,7 +132,7 @@ struct Files {
     writer: Writer,
     buffer: BytesMut,
     /// The last event in the buffer.
-    newest: Sequence,
+    last_buffered: Sequence,
 }
 
 /// The file that is being written.
@@ -160,6 +160,7 @@ impl Current {
         // read what the disk really has.
         evict(&file);
         let End { length, last } = remove_incomplete_line(&file)?;
+        // The stage won't write the remaining lines again, so they must be durable.
         file.sync_data()?;
         let Some(last_event) = last else { return Ok(None) };
         Ok(Some(Self { file, path, length, synced: length, last: last_event.sequence }))
@@ -223,12 +224,12 @@ impl Files {
             rotate_bytes: stage.rotate.0,
             keep: stage.keep,
             // This makes the first write apply the limit `keep` to the existing files.
-            has_new_file: true,
+            must_remove_old_files: true,
             current,
             search: None,
             writer: Writer::new(Frame::Lines, is_bare),
             buffer: BytesMut::new(),
-            newest: NO_EVENT,
+            last_buffered: NO_EVENT,
         })
     }
 
@@ -287,14 +288,14 @@ impl Files {
             }
             None => {
                 let (file, path) = self.ledger.create(first)?;
-                self.has_new_file = true;
+                self.must_remove_old_files = true;
                 self.current.insert(Current { file, path, length: 0, synced: 0, last: NO_EVENT })
             }
         };
         current.append(&self.buffer)?;
-        current.last = self.newest;
+        current.last = self.last_buffered;
         // If these events are delivered again after a failure, `take` must search the files for them.
-        self.maybe_written_up_to = self.maybe_written_up_to.max(self.newest);
+        self.maybe_written_up_to = self.maybe_written_up_to.max(self.last_buffered);
         Ok(())
     }
 
@@ -342,7 +343,7 @@ impl Handler for Files {
         if is_in_files {
             self.buffer.truncate(line_start);
         } else {
-            self.newest = sequence;
+            self.last_buffered = sequence;
         }
         Ok(Taken::Passed)
     }
@@ -360,9 +361,9 @@ impl Handler for Files {
             self.current = None;
         }
         self.append_buffer(first).map_err(|error| self.failed(&error))?;
-        if self.has_new_file {
+        if self.must_remove_old_files {
             self.remove_old_files()?;
-            self.has_new_file = false;
+            self.must_remove_old_files = false;
         }
         Ok(())
     }

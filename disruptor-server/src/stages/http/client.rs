@@ -58,7 +58,7 @@ pub(super) struct Client {
 struct State {
     /// Whether to check that a new connection stays open before using it. Set when a connection breaks, and
     /// cleared by the next response.
-    verifies: bool,
+    must_verify: bool,
     /// Stays set if connecting fails. ureq's errors don't say in which phase they happened.
     is_connecting: bool,
 }
@@ -97,7 +97,7 @@ impl Client {
         match sent {
             Ok(response) => {
                 // The target is up, so the connector can stop checking that new connections stay open.
-                state.verifies = false;
+                state.must_verify = false;
                 Ok(response.map(read_beginning))
             }
             Err(error) if failed_to_connect => Err(Error::Unreachable(error.to_string())),
@@ -105,8 +105,8 @@ impl Client {
             Err(ureq::Error::Io(error)) if is_disconnect(&error) => {
                 // After a disconnect, the connector checks each new connection until a response arrives. If
                 // those checks were on already, this request's connection has passed them.
-                let is_verified = state.verifies;
-                state.verifies = true;
+                let is_verified = state.must_verify;
+                state.must_verify = true;
                 Err(Error::Broken { reason: error.to_string(), is_verified })
             }
             // Any other error, such as a response that isn't HTTP, is treated like a failure to connect, so
@@ -193,7 +193,7 @@ impl Connector for AllowedOnly {
         // After a broken connection, check that the new one stays open, because a proxy without a backend
         // accepts connections and closes them at once. A TLS connection needs no such check, because its
         // handshake has already proved that the target is up.
-        if lock(&self.state).verifies && !transport.is_tls() {
+        if lock(&self.state).must_verify && !transport.is_tls() {
             thread::sleep(self.verify_time);
             if !transport.is_open() {
                 return Err(io::Error::other("it closes connections before a request is sent").into());

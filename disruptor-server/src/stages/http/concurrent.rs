@@ -46,7 +46,7 @@ pub(super) struct Concurrent {
     pool: Pool,
     requests: BTreeMap<Sequence, Unfinished>,
     /// The memory that all unfinished events use.
-    bytes: usize,
+    unfinished_bytes: usize,
     memory: Reservation,
     /// The highest sequence that has finished, or `NO_EVENT`. Earlier events may still be unfinished.
     last_finished: Sequence,
@@ -71,7 +71,7 @@ impl Concurrent {
             lease,
             schedule,
             requests: BTreeMap::new(),
-            bytes: 0,
+            unfinished_bytes: 0,
             last_finished: NO_EVENT,
             is_held_up: false,
         }
@@ -79,8 +79,8 @@ impl Concurrent {
 
     /// Reserves memory for another event, and returns whether that has succeeded. Only a stage without
     /// unfinished events waits for the memory.
-    fn make_room(&mut self, bytes: usize) -> bool {
-        let wanted = reservation_for(self.bytes + bytes);
+    fn make_room(&mut self, event_bytes: usize) -> bool {
+        let wanted = reservation_for(self.unfinished_bytes + event_bytes);
         if wanted <= self.memory.bytes() {
             return true;
         }
@@ -89,11 +89,12 @@ impl Concurrent {
             // if it must stop. After a timeout, the supervisor offers the event again.
             return self.memory.resize_within(wanted, STOP_CHECK_INTERVAL);
         }
-        // Reading ahead must leave memory for this stage's threads, and for other stages. So it stops at a
-        // quarter of the budget for all stages, and while any of their reservations waits for memory.
+        // Reading ahead must leave memory for this stage's threads, and for other stages. So this stage takes
+        // at most about a quarter of the memory that all stages share, and reserves no more while any stage
+        // waits for memory.
         let account = &self.link.account;
         let quarter_of_share = account.share(Use::Stages) / 4;
-        let is_window_full = self.bytes >= MAX_WINDOW_BYTES.min(quarter_of_share);
+        let is_window_full = self.unfinished_bytes >= MAX_WINDOW_BYTES.min(quarter_of_share);
         if is_window_full || account.is_contended(Use::Stages) {
             return false;
         }
@@ -118,7 +119,7 @@ impl Concurrent {
     /// Forgets an event that won't be sent again. If it was delivered, this records its latency.
     fn forget_finished(&mut self, sequence: Sequence, report: &Report) {
         let Unfinished { request, bytes } = self.requests.remove(&sequence).expect("it was in flight");
-        self.bytes -= bytes;
+        self.unfinished_bytes -= bytes;
         self.last_finished = self.last_finished.max(sequence);
         if *report == Report::Handled(sequence) {
             // The clock may have been set back.
@@ -167,7 +168,7 @@ impl Concurrent {
         self.schedule.clear();
         self.requests.clear();
         self.memory.resize(0);
-        self.bytes = 0;
+        self.unfinished_bytes = 0;
         self.last_finished = NO_EVENT;
     }
 }
@@ -223,7 +224,7 @@ impl Handler for Concurrent {
         let body = event.payload().to_vec();
         let request = Arc::new(Request { sequence, published: event.time(), headers, body });
         self.requests.insert(sequence, Unfinished { request, bytes });
-        self.bytes += bytes;
+        self.unfinished_bytes += bytes;
         // Nothing is sent yet: `poll` starts the request, and later reports whether it has succeeded.
         self.schedule.add(sequence, event.key());
         Ok(Taken::Passed)
@@ -235,7 +236,7 @@ impl Handler for Concurrent {
         let mut reports = Vec::new();
         self.collect(Duration::ZERO, &mut reports);
         self.dispatch(Sequence::MAX);
-        let needed_bytes = reservation_for(self.bytes);
+        let needed_bytes = reservation_for(self.unfinished_bytes);
         if needed_bytes < self.memory.bytes() {
             self.memory.resize(needed_bytes);
         }

@@ -62,10 +62,9 @@ impl Claim {
         if let Some(hash) = first_body_hash {
             return body::has_hash(own_body, hash);
         }
-        // The first call has no hash, for example because an earlier release logged it. If this call's input
-        // is valid, return false, because `matches` then compares the inputs. If it isn't, only the body can
-        // be compared. Use the first call's input in place of its body, because the two are often the same
-        // JSON.
+        // The first call has no hash, for example because an earlier release logged it. Its input is often
+        // the same JSON as its body, so hash the input instead. Make that guess only if this call has no
+        // valid input, because otherwise `matches` can compare the two inputs.
         self.input.is_err() && body::has_hash(own_body, Body::json(first_input).hash())
     }
 

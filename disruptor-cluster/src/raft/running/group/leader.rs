@@ -64,7 +64,7 @@ const REOPEN: Next = Next::Open(Repair::Nothing);
 struct Handover {
     to: Option<ReplicaId>,
     /// The deadline for committing the events that the stream has accepted.
-    until: Instant,
+    commit_deadline: Instant,
 }
 
 impl Handover {
@@ -86,7 +86,7 @@ struct Leadership {
     is_drained: bool,
     handover: Option<Handover>,
     /// The follower that has just asked to take over.
-    asked: Option<ReplicaId>,
+    requester: Option<ReplicaId>,
     /// When the replica was last ready, and when it last had a majority.
     ready_at: Instant,
     majority_at: Instant,
@@ -103,7 +103,7 @@ struct Turn {
     now: Instant,
     members: Members,
     /// Whether it has applied an entry of its own term.
-    is_current: bool,
+    has_applied_own_entry: bool,
     fitness: Fitness,
     /// The voters that could take over at once, in the order in which they are preferred.
     successors: Vec<ReplicaId>,
@@ -166,7 +166,8 @@ impl Replica {
     /// room.
     fn lack_of_room(&self, members: &Members) -> Option<String> {
         let watchers = self.watchers.borrow();
-        // Absent followers don't count as having room below, but they alone are no reason to refuse.
+        // Refuse only if some disk is really full. The count below isn't enough for that, because it also
+        // fails if too many followers are merely absent.
         if !watchers.values().any(is_full) {
             return None;
         }
@@ -229,7 +230,7 @@ impl Leadership {
             proposing: None,
             is_drained: false,
             handover: None,
-            asked: None,
+            requester: None,
             ready_at: now,
             majority_at: now,
             applied: None,
@@ -249,7 +250,7 @@ impl Leadership {
 
     /// Whether a member counts towards this leader's majority. A member's absence is the time for which it
     /// hasn't followed this leader, counted from the election at the earliest.
-    fn is_here(&self, members: &Members, id: ReplicaId) -> bool {
+    fn counts_for_majority(&self, members: &Members, id: ReplicaId) -> bool {
         match self.replica.absence(id, self.elected_at) {
             // It is the leader, or follows it.
             None => true,
@@ -341,7 +342,7 @@ impl Leadership {
     fn should_give_way(&self, node: &Node, turn: &Turn) -> bool {
         let is_unfit = self.is_unfit(node, turn);
         // No leader gives way before it has applied an entry of its own term.
-        if !turn.is_current {
+        if !turn.has_applied_own_entry {
             return false;
         }
         if self.is_removed_from_voters(turn) {
@@ -369,7 +370,7 @@ impl Leadership {
         let has_waited = turn.now - self.elected_at >= self.replica.endpoint.settings.lease;
         !self.has_served()
             && self.handover.is_none()
-            && turn.is_current
+            && turn.has_applied_own_entry
             && !turn.fitness.is_barred()
             && (turn.fitness.is_ready() || has_waited)
     }
@@ -378,7 +379,7 @@ impl Leadership {
     fn due_handover(&self, turn: &Turn) -> Option<Handover> {
         let handover = self.handover?;
         // Without a majority, the events can't be committed, so waiting wouldn't help.
-        let must_wait = self.is_proposing() && turn.has_majority && turn.now < handover.until;
+        let must_wait = self.is_proposing() && turn.has_majority && turn.now < handover.commit_deadline;
         if must_wait { None } else { Some(handover) }
     }
 
@@ -488,12 +489,13 @@ impl Group {
             if let Some(handover) = leadership.due_handover(&turn) {
                 return Ok(self.step_down(&leadership, &turn, handover).await);
             }
-            let is_current = turn.is_current;
+            let has_applied_own_entry = turn.has_applied_own_entry;
             self.end_turn(run, &leadership, &mut subscriptions, turn);
-            let woken = self.wait_as_leader(run, &mut leadership, &mut subscriptions, is_current).await;
+            let woken =
+                self.wait_as_leader(run, &mut leadership, &mut subscriptions, has_applied_own_entry).await;
             match woken {
                 Woken::Turn => {}
-                Woken::HandOver(to) => leadership.asked = Some(to),
+                Woken::HandOver(to) => leadership.requester = Some(to),
                 // An error is expected after another election: a stream that has led can't take the new
                 // leader's entries, so openraft stops. The replica only needs to be reopened.
                 Woken::End(Err(_)) if replica.vote() != vote => return Ok(Some(REOPEN)),
@@ -515,6 +517,7 @@ impl Group {
         let replica = &leadership.replica;
         let rival = replica.rival(&self.node);
         run.refuse_events(replica.reason_to_refuse_events(rival.as_ref(), &turn.members));
+        // Mark the value as seen, so that `wait_as_leader` wakes only for a later change.
         let is_serving = *subscriptions.serving.borrow_and_update() == Some(true);
         // An operator's request to promote this replica, or to resolve, is complete only once the replica
         // serves. Until then it can lose its term, and then needs the request in order to try again.
@@ -558,8 +561,8 @@ impl Group {
         let now = Instant::now();
         let applied = replica.machine.state().applied.last;
         let members = replica.members();
-        let is_current = applied.is_some_and(|id| id.is_from(leadership.vote));
-        if is_current {
+        let has_applied_own_entry = applied.is_some_and(|id| id.is_from(leadership.vote));
+        if has_applied_own_entry {
             // `is_partial` marks a catch-up, in which the replica copies the stream from another one. A
             // replica can win an election in the middle of that only if it has founded the group. There is
             // then nothing left to copy, so the catch-up ends here.
@@ -573,8 +576,8 @@ impl Group {
         }
         let fitness = self.assess(run)?;
         let successors = replica.successors(&members);
-        let has_majority = members.is_majority(|id| leadership.is_here(&members, id));
-        let turn = Turn { now, members, is_current, fitness, successors, has_majority };
+        let has_majority = members.is_majority(|id| leadership.counts_for_majority(&members, id));
+        let turn = Turn { now, members, has_applied_own_entry, fitness, successors, has_majority };
         leadership.record_health(&turn, applied)?;
         Ok(turn)
     }
@@ -585,7 +588,7 @@ impl Group {
         let gives_way = leadership.should_give_way(&self.node, turn);
         // A follower's request to lead counts only if that follower can take over. It counts only in this
         // turn, so it is taken even if the function returns below.
-        let requester = leadership.asked.take().filter(|follower| turn.successors.contains(follower));
+        let requester = leadership.requester.take().filter(|follower| turn.successors.contains(follower));
         if leadership.handover.is_some() {
             return;
         }
@@ -594,8 +597,10 @@ impl Group {
         // accept no more events.
         if stops || gives_way || requester.is_some() || leadership.is_drained {
             tracing::debug!(group = self.key.name, stops, gives_way, to = requester, "ending the leadership");
+            // The accepted events may take until the operator's deadline to commit. Without such a deadline,
+            // they get `UNFIT_TIME`, whatever the reason for the handover.
             let commit_deadline = stop_deadline.unwrap_or(turn.now + UNFIT_TIME);
-            leadership.handover = Some(Handover { to: requester, until: commit_deadline });
+            leadership.handover = Some(Handover { to: requester, commit_deadline });
             self.close_stream_if_served(run, leadership);
         }
     }
@@ -669,7 +674,7 @@ impl Group {
     /// wait beyond the handover's deadline.
     fn transfer_deadline(&self, turn: &Turn, handover: Handover) -> Instant {
         let deadline = turn.now + TRANSFER_TIMEOUT;
-        if self.wishes.stop.is_some() { deadline.min(handover.until) } else { deadline }
+        if self.wishes.stop.is_some() { deadline.min(handover.commit_deadline) } else { deadline }
     }
 
     /// Clears the operator's requests that are complete now that the replica serves. A request to promote it
@@ -700,8 +705,9 @@ impl Group {
             // If the stream refuses events because of full disks, that is the warning.
             None => (None, run.refusal.clone()),
         };
+        let majority_problem = leadership.announce_majority(&turn, is_serving);
         // A problem of the whole group makes the leader unavailable, and is shown before one of its own.
-        let group_problem = leadership.announce_majority(&turn, is_serving).or(rival_problem);
+        let group_problem = majority_problem.or(rival_problem);
         let is_available = is_serving && leadership.handover.is_none() && group_problem.is_none();
         let must_hurry = !is_available || !turn.fitness.is_ready() || self.wishes.leave.is_some();
 

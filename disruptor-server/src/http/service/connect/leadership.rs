@@ -16,7 +16,8 @@ use crate::services::ServiceHost;
 use crate::util::lock;
 
 /// Fails if this server has waited for a quarter of `silence` for a majority to confirm that it leads.
-/// `silence` comes from `Silence::for_leadership`. Without a Raft cluster, this always succeeds.
+/// Without a Raft cluster, this always succeeds. `Silence::for_leadership` derives `silence` from how long
+/// the connection's two sides may send nothing.
 ///
 /// Call this periodically, because it also starts the checks: one at a time, and at most ten per `silence`.
 /// All connections to the service share these checks.
@@ -51,9 +52,10 @@ pub(super) fn confirm(peer: &Peer, silence: Duration) -> Result<(), ApiError> {
 /// Asks a majority to confirm that this server leads, and records the result in the service's `leader_check`.
 async fn ask_majority(cluster: Arc<Cluster>, service: Arc<ServiceHost>, timeout: Duration) {
     // For a replicated service, `read_index` succeeds only if a majority confirms the leader. The index
-    // itself isn't needed. That leader may be another server, so check this server's role too. A service that
-    // isn't replicated has no status.
+    // itself isn't needed.
     let read = tokio::time::timeout(timeout, cluster.read_index(&service.name)).await;
+    // The confirmed leader might be another server, so check this server's role too. A service that isn't
+    // replicated has no status, and counts as led by this server.
     let leads = cluster.status(&service.name).is_none_or(|status| status.role == Role::Leader);
     let mut check = lock(&service.leader_check);
     check.is_running = false;
