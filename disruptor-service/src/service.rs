@@ -513,11 +513,10 @@ impl<D: Declaration> Service<D> {
             .map_err(|reason| Error::Rejected { reason })
     }
 
-    /// Stores the streams, and sets the phase to `Recovering`. It also clears the flags that `hold_sessions`
-    /// and `expect_start` have set: `is_unreachable`, which keeps sessions from expiring, and `is_expected`,
-    /// which makes blocking requests to a detached service wait instead of fail.
+    /// Stores the streams, and sets the phase to `Recovering`.
     fn enter_recovery(&self, streams: &Streams) {
         let shared = &self.0.shared;
+        // Undo `hold_sessions`, so that sessions can expire again.
         shared.signals.is_unreachable.set(false);
         // This call only switches the measuring on: the log measures no latencies until it is first asked.
         drop(streams.log.latencies());
@@ -525,6 +524,8 @@ impl<D: Declaration> Service<D> {
             current.streams = Some(streams.clone());
             current.status.phase = Phase::Recovering;
         });
+        // Undo `expect_start`, which makes blocking requests wait for a detached service. This comes after
+        // the change of phase, because a request would otherwise fail in between.
         shared.signals.is_expected.set(false);
     }
 

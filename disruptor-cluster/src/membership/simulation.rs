@@ -31,13 +31,13 @@ struct Network {
     nodes: Vec<Node>,
     /// Scheduled events, ordered by time, then by insertion.
     events: BTreeMap<(Duration, u64), Event>,
-    event: u64,
-    /// Each node's next timer deadline.
+    events_planned: u64,
+    /// When each node's next pass is due, in the network's time. `Duration::MAX` means that none is planned.
     passes: Vec<Duration>,
     /// Nodes that neither send nor receive packets.
     dead: Vec<bool>,
     /// Each node's partition. Nodes in different partitions can't reach each other.
-    parts: Vec<u8>,
+    partitions: Vec<u8>,
     /// The share of packets that get lost.
     loss: f64,
     /// How long each node's process was suspended. The node's clock excludes this time.
@@ -45,6 +45,7 @@ struct Network {
     /// All packets sent, if recording is enabled.
     recorded: Option<Vec<(usize, usize, Vec<u8>)>>,
     now: Duration,
+    /// How many packets each node has sent.
     sent: Vec<u64>,
     packet_size: usize,
     rng: SmallRng,
@@ -71,10 +72,10 @@ impl Network {
         Self {
             nodes: Vec::new(),
             events: BTreeMap::new(),
-            event: 0,
+            events_planned: 0,
             passes: Vec::new(),
             dead: Vec::new(),
-            parts: Vec::new(),
+            partitions: Vec::new(),
             loss: 0.0,
             slept: Vec::new(),
             recorded: None,
@@ -99,7 +100,7 @@ impl Network {
         self.nodes.push(node);
         self.passes.push(Duration::MAX);
         self.dead.push(false);
-        self.parts.push(0);
+        self.partitions.push(0);
         self.sent.push(0);
         self.slept.push(Duration::ZERO);
         self.plan_pass(number);
@@ -135,7 +136,7 @@ impl Network {
     }
 
     /// Adds nodes that all know each other from the start, without simulating how they join.
-    fn complete(&mut self, count: usize) {
+    fn add_members(&mut self, count: usize) {
         for number in 0..count {
             self.add(settings(number));
         }
@@ -146,16 +147,17 @@ impl Network {
         let mut copy = Copied::default();
         copy.apply(&Services::new(about).part(Ask { have: 0, removed: 0 }, 1_000)).unwrap();
         for node in &mut self.nodes {
-            let phase = Duration::from_secs(1).mul_f64(self.rng.random());
-            node.preset(members.iter(), &copy, phase);
+            // Each node's timers count from a random time, so that the nodes don't probe in lockstep.
+            let timers_start = Duration::from_secs(1).mul_f64(self.rng.random());
+            node.preset(members.iter(), &copy, timers_start);
         }
         (0..count).for_each(|number| self.plan_pass(number));
     }
 
-    /// Schedules an event. The counter `self.event` orders events that have the same time.
+    /// Schedules an event. The counter `self.events_planned` orders events that have the same time.
     fn plan(&mut self, at: Duration, event: Event) {
-        self.event += 1;
-        self.events.insert((at, self.event), event);
+        self.events_planned += 1;
+        self.events.insert((at, self.events_planned), event);
     }
 
     /// Schedules a pass for the node's next deadline, unless one is scheduled by then already. A later pass
@@ -182,7 +184,7 @@ impl Network {
             if let Some(recorded) = &mut self.recorded {
                 recorded.push((from, to, packet.clone()));
             }
-            if self.parts[from] == self.parts[to] && !self.rng.random_bool(self.loss) {
+            if self.partitions[from] == self.partitions[to] && !self.rng.random_bool(self.loss) {
                 let delay = Duration::from_micros(self.rng.random_range(100..2_000));
                 self.plan(self.now + delay, Event::Packet { from, to, packet });
             }
@@ -199,8 +201,10 @@ impl Network {
             self.now = entry.key().0;
             let number = match entry.remove() {
                 Event::Pass(number) => {
-                    if self.passes[number] != self.now {
-                        continue; // planned before it had something earlier to do
+                    // `plan_pass` leaves a pass in `events` when it plans an earlier one in its place.
+                    let is_replaced = self.passes[number] != self.now;
+                    if is_replaced {
+                        continue;
                     }
                     self.passes[number] = Duration::MAX;
                     if self.dead[number] {
@@ -212,8 +216,8 @@ impl Network {
                 }
                 Event::Packet { to, .. } if self.dead[to] => continue,
                 Event::Packet { from, to, packet } => {
-                    // Nodes reject late and foreign packets, as on a real network.
                     let now = self.now - self.slept[to];
+                    // An error is normal: nodes reject late and foreign packets, as on a real network.
                     let _ = self.nodes[to].receive(address(from), &packet, now);
                     to
                 }
@@ -249,12 +253,12 @@ impl Network {
 
     /// Returns whether these nodes see each other, and no others, as alive.
     fn are_complete(&self, numbers: Range<usize>) -> bool {
-        let alive = |number: usize| {
+        let counts_as_many_alive = |number: usize| {
             self.nodes[number].others().filter(|(_, state)| *state == State::Alive).count() + 1
                 == numbers.len()
         };
         numbers.clone().all(|seen_by| {
-            alive(seen_by)
+            counts_as_many_alive(seen_by)
                 && numbers
                     .clone()
                     .all(|number| number == seen_by || self.state(seen_by, number) == Some(State::Alive))
@@ -290,6 +294,7 @@ fn cost_of_death(network: &mut Network, victim: usize) -> Cost {
         assert_eq!(down, dead, "node {seen_by} takes a living node for dead");
     }
     let mean = network.sent.iter().sum::<u64>() as f64 / living.len() as f64;
+    // The default probe interval is one second.
     Cost { intervals: time.as_secs_f64(), mean, most: *network.sent.iter().max().unwrap() }
 }
 
@@ -301,8 +306,9 @@ fn a_thousand_nodes_know_a_dead_one_within_the_stated_intervals_and_packets() {
     let seeds = std::env::var("SEEDS").map_or(1, |seeds| seeds.parse().unwrap());
     for seed in testkit::seeds(0..seeds) {
         let mut network = Network::new(seed);
-        network.complete(1_000);
+        network.add_members(1_000);
         network.run(Duration::from_secs(2));
+        // Packets for each node and probe interval: 1,000 nodes have run for two intervals.
         let idle = network.sent.iter().sum::<u64>() as f64 / 2_000.0;
         let calm = cost_of_death(&mut network, 7);
         network.loss = 0.05;
@@ -356,19 +362,19 @@ fn small_packets_carry_long_names_and_many_pipelines() {
 #[test]
 fn two_halves_of_a_cluster_join_again_after_a_partition() {
     let mut network = Network::new(1);
-    network.complete(12);
-    network.parts[6..].fill(1);
+    network.add_members(12);
+    network.partitions[6..].fill(1);
     network.run_until("a half still sees the other", |network| {
         network.are_complete(0..6) && network.are_complete(6..12)
     });
-    network.parts.fill(0);
+    network.partitions.fill(0);
     network.run_until("the halves stay apart", |network| network.are_complete(0..12));
 }
 
 #[test]
 fn a_change_whose_requests_a_partition_has_swallowed_is_copied_afterwards() {
     let mut network = Network::new(1);
-    network.complete(12);
+    network.add_members(12);
     let session = network.nodes[11].identity().session;
     let has_change = |network: &Network, number: usize| {
         network.nodes[number].copies().get(session).is_some_and(|copy| !copy.pipelines().is_empty())
@@ -377,7 +383,8 @@ fn a_change_whose_requests_a_partition_has_swallowed_is_copied_afterwards() {
         Head::read(&mut packet, &Formats::default().reads).is_ok_and(|head| head.kind == Kind::AskServices)
     };
     network.nodes[11].services_mut().set(Pipeline::new("orders", Role::Leader)).unwrap();
-    // A packet takes longer than a step, so the partition begins before the first request is answered.
+    // Find the first node that asks node 11 for the change. A packet travels for at least 100 µs, so after a
+    // step of 50 µs, the request is still unanswered.
     let asker = loop {
         assert!(network.now < Duration::from_secs(60), "no node asks for the change");
         network.recorded = Some(Vec::new());
@@ -387,17 +394,18 @@ fn a_change_whose_requests_a_partition_has_swallowed_is_copied_afterwards() {
             break *from;
         }
     };
-    network.parts[asker + 1..].fill(1);
+    // Cut the asker off from node 11, which has the highest number.
+    network.partitions[asker + 1..].fill(1);
     network.run(Duration::from_secs(30));
     assert!(!has_change(&network, asker));
-    network.parts.fill(0);
+    network.partitions.fill(0);
     network.run_until("the copy stays stale", |network| has_change(network, asker));
 }
 
 #[test]
 fn a_node_whose_process_was_stopped_comes_back() {
     let mut network = Network::new(1);
-    network.complete(5);
+    network.add_members(5);
     network.dead[4] = true;
     let stopped = network.run_until("the node seems alive", |network| network.are_complete(0..4));
     network.run(Duration::from_secs(10));
@@ -409,7 +417,7 @@ fn a_node_whose_process_was_stopped_comes_back() {
 fn of_two_nodes_with_one_name_that_join_at_once_one_stays_out_and_says_why() {
     for seed in testkit::seeds(0..10) {
         let mut network = Network::new(seed);
-        network.complete(5);
+        network.add_members(5);
         for (number, known) in [(5, 0), (6, 1)] {
             network.add(Settings::new("twin", address(number)));
             network.nodes[number].set_seeds(vec![address(known)], None);
@@ -424,7 +432,8 @@ fn of_two_nodes_with_one_name_that_join_at_once_one_stays_out_and_says_why() {
         network.run(Duration::from_secs(30));
         let out = refused(&network);
         assert_eq!(out.len(), 1, "seed {seed}");
-        let kept = address(11 - out[0]);
+        let admitted = if out[0] == 5 { 6 } else { 5 };
+        let kept = address(admitted);
         for _ in 0..30 {
             network.run(Duration::from_secs(1));
             assert_eq!(refused(&network), out, "seed {seed}");
@@ -434,8 +443,8 @@ fn of_two_nodes_with_one_name_that_join_at_once_one_stays_out_and_says_why() {
             }
         }
         // The name is free again when the other node leaves.
-        network.nodes[11 - out[0]].leave();
-        network.settle(11 - out[0]);
+        network.nodes[admitted].leave();
+        network.settle(admitted);
         network.run_until("the second node stays out", |network| refused(network).is_empty());
         network.run_until("nobody knows the second node", |network| {
             network.state(0, out[0]) == Some(State::Alive)
@@ -446,7 +455,7 @@ fn of_two_nodes_with_one_name_that_join_at_once_one_stays_out_and_says_why() {
 #[test]
 fn recorded_packets_neither_revive_a_dead_node_nor_reach_one_that_restarted() {
     let mut network = Network::new(1);
-    network.complete(2);
+    network.add_members(2);
     network.recorded = Some(Vec::new());
     // Probe numbers wrap around after 255. Run long enough to record a response for every possible number.
     network.run(Duration::from_secs(300));
@@ -471,8 +480,10 @@ fn recorded_packets_neither_revive_a_dead_node_nor_reach_one_that_restarted() {
 #[test]
 fn a_node_that_has_heard_too_many_senders_takes_a_new_session() {
     let mut network = Network::new(1);
-    network.complete(5);
+    network.add_members(5);
     let before = network.nodes[0].identity().session;
+    // A node remembers 100,000 senders. These packets are malformed because they are empty, but the node has
+    // recorded each sender before it reads the content.
     for from in 1..=100_000 {
         let head = Head { format: 1, kind: Kind::Gossip, to: before, from, counter: 1 };
         assert_eq!(
@@ -493,7 +504,7 @@ fn a_cluster_is_upgraded_node_by_node_to_a_new_packet_format() {
     };
     let mut network = Network::new(1);
     network.join_all(6, |number| with(number, 1, &(1..=1)));
-    // The first release can read the new format, and the second release also writes it.
+    // The first upgrade reads the new format, the second also writes it, and the third drops the old format.
     for (writes, reads) in [(1, 1..=2), (2, 1..=2), (2, 2..=2)] {
         for number in 0..6 {
             network.nodes[number].leave();

@@ -7,7 +7,8 @@
 //! the events up to that record.
 //!
 //! A *term* begins when a leader is elected, and has one or more *epochs*. Each epoch begins with a
-//! `Record::Leader`.
+//! `Record::Leader`. A standby is a *former leader* while the last leader in its checkpoint is the standby
+//! itself, as after a crash. `checkpoint.is_leader()` is then true, and the standby rereads its own records.
 
 use std::cmp::Ordering;
 
@@ -104,9 +105,9 @@ impl<'a> StreamCopy<'a> {
     /// [valid](NatsCheckpoint::counts), so it isn't a late one from an earlier epoch. The checkpoint advances
     /// only if the result is `Taken::Yes`.
     pub(super) fn take(&mut self, record: &Record, stamp: &Stamp) -> Result<Taken, Error> {
-        // A record of events that is too large for the log arrives in chunks, which are assembled in
-        // `large_events`. An empty record of events follows the last chunk, and means: apply the large
-        // record.
+        // A record of events that is too large for the log arrives in chunks, and the last chunk leaves the
+        // assembled record in `large_events`. A placeholder, which is a record with no events, comes next and
+        // means: apply the large record. Any other record discards the large one.
         let is_placeholder = matches!(record, Record::Events { lengths, .. } if lengths.is_empty());
         let large = self.large_events.take();
         match &large {
@@ -152,7 +153,7 @@ impl<'a> StreamCopy<'a> {
         let needed_end = record.needs();
         let has_gap = if self.has_written(record) {
             // A former leader rereads its own record. Its stream may have events that never reached the log,
-            // and those count too.
+            // so compare with the end of the stream, and not with what was read from the log.
             needed_end > self.replica.next_sequence()
         } else {
             // The log can have gaps. The leader skips events that retention removed before they were sent,
@@ -307,6 +308,7 @@ impl<'a> StreamCopy<'a> {
             Record::Extension(Extension::DeadLetter(part)) => self.take_letter_part(part),
             Record::Extension(Extension::Events(part)) => self.take_events_part(part),
             Record::Extension(Extension::Removed(consumer)) => self.take_removal(consumer),
+            // `take_whole` handles the first two. A handover changes nothing in the stream.
             Record::Events { .. } | Record::Leader(_) | Record::Handover { .. } => Ok(()),
         }
     }
@@ -314,9 +316,10 @@ impl<'a> StreamCopy<'a> {
     /// Applies the consumers' positions, apart from outdated ones.
     fn take_progress(&mut self, consumers: &[ConsumerProgress]) -> Result<(), Error> {
         for progress in consumers {
-            // A leader rereads its own records after a crash. Skip this position if the consumer has since
-            // saved a state beyond it.
-            let is_outdated = self.checkpoint.is_leader()
+            // A former leader wrote this position itself, and the consumer may since have saved a later state
+            // on this disk. The position is then outdated.
+            let is_former_leader = self.checkpoint.is_leader();
+            let is_outdated = is_former_leader
                 && self
                     .replica
                     .saved_up_to(&progress.consumer)
@@ -366,9 +369,9 @@ impl<'a> StreamCopy<'a> {
     /// Stores a dead letter that the leader has sent.
     pub(super) fn add_dead_letter(&mut self, stored: &[u8]) -> Result<(), Error> {
         let own_number = self.replica.add_dead_letter(stored)?;
-        // `dead_letters` says that this replica's letters below that number are known to be in the log. As a
-        // leader, this replica would send only the letters from that number on. So advance it only if this
-        // letter is the very next one. Otherwise an earlier letter might never be sent.
+        // This replica's letters below `checkpoint.dead_letters` are known to be in the log, so as a leader,
+        // it wouldn't send them. Advance that number only if the new letter is the very next one. Otherwise
+        // the number would pass an earlier letter, which might then never be sent.
         if own_number == self.checkpoint.dead_letters {
             self.checkpoint.dead_letters += 1;
         }

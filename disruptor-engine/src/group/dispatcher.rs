@@ -352,8 +352,8 @@ impl Dispatcher {
             return;
         }
         if let Some(until) = old {
-            // `remove` only lowers the number of events with this deadline. Now and then it also cleans its
-            // list of these events, and the closure then tells it each event's present deadline.
+            // `remove` takes no sequence, because it only lowers the count of events with this deadline. The
+            // event stays listed there until a later cleanup, which asks the closure for present deadlines.
             self.deadlines.remove(until, |sequence| deadline_of(&self.open, sequence));
         }
         if let Some(until) = new {
@@ -432,7 +432,7 @@ impl Dispatcher {
         if lease != own {
             return;
         }
-        // `lease` has counted this as a redelivery. Undo that.
+        // `Self::lease` counts every delivery after the first as a redelivery. Undo that.
         if state.deliveries > 1 {
             self.counts.redeliveries -= 1;
         }
@@ -458,8 +458,10 @@ impl Dispatcher {
         })
     }
 
-    /// Moves the events in this range that have no key from the lease `old` to the lease `new`. A pull does
-    /// that to switch to a lease whose number encodes the range, and so proves the delivery after a crash.
+    /// Moves events from the lease `old` to the lease `new`: those in this range that have no key.
+    ///
+    /// `lease_range` in `shared.rs` uses this to switch a pull to a lease whose number encodes the range.
+    /// That number proves the delivery, even if a crash makes the group forget it.
     pub(super) fn replace_lease(&mut self, events: Range<Sequence>, old: u64, new: u64) {
         for (&sequence, entry) in self.open.range_mut(events) {
             let Phase::Leased { lease, .. } = &mut entry.state.phase else { continue };

@@ -391,9 +391,9 @@ impl Context {
     pub fn schedule<I: Encode + 'static>(&mut self, id: u64, due: SystemTime, input: &I) {
         self.check_workers("schedule");
         let encoded = self.encode_scheduled(input);
-        // A worker's time can't pass the due time of a scheduled call that hasn't arrived, and it must never
-        // go back either. So record the current time as the lower bound. If the call is already overdue, the
-        // worker's time stays at `clock` until the call arrives.
+        // Until the call arrives, `advance_time` in `stages/stateful.rs` stops this worker's time just before
+        // `due`. If the call is already overdue, that would turn the time back. So record the current time in
+        // `clock`, below which the worker's time never falls.
         self.timers.clock = self.header.time;
         match encoded {
             Ok(bytes) => {

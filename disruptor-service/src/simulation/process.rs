@@ -54,8 +54,10 @@ fn test_name() -> Option<String> {
 }
 
 impl SecondProcess {
-    /// Counts the simulation that begins now, and returns its second process, or `None` if it gets none.
-    /// `setting` is the user's choice, if any. In that second process itself, this call never returns.
+    /// Numbers the simulation that begins now, and decides whether a second process checks it. Returns `None`
+    /// if none does. `setting` is the user's choice, if any. The process starts only later, in `check`.
+    ///
+    /// In the second process that was started for this very simulation, this call never returns.
     pub(super) fn for_next_simulation<D: Declaration>(
         checks: &Checks<D>,
         setting: Option<bool>,
@@ -217,11 +219,11 @@ fn decode_written(fields: &mut Fields<'_>) -> Option<Written> {
     let causation = str::from_utf8(fields.bytes()?).ok()?;
     let caller = Caller::parse(str::from_utf8(fields.bytes()?).ok()?);
     let payload = fields.bytes()?;
-    // A channel's message is a call whose causation has its position in the channel.
+    // A channel's message is a call. Its causation holds `end`, the channel's position after the message.
     if let Some(end) = Position::from_causation(causation) {
         return Some(Written::Call(Origin::Message(end), caller, payload.to_vec()));
     }
-    // Any other call has no kind.
+    // The other calls are the entries that have no kind.
     if kind.is_empty() {
         let origin = Origin::decode(causation).unwrap_or(Origin::Client);
         return Some(Written::Call(origin, caller, payload.to_vec()));

@@ -50,10 +50,10 @@ pub(super) struct Node {
     /// The library's timers, ordered by deadline, then by insertion.
     timers: BTreeMap<(Duration, u64), Timer<Identity>>,
     /// The number of timers that were scheduled so far.
-    timer: u64,
+    timers_scheduled: u64,
     now: Duration,
     /// When the next round of periodic work outside SWIM is due.
-    round: Duration,
+    next_round: Duration,
     /// The number of the last packet.
     counter: u64,
     /// The packet numbers that each sender has used recently, to detect replayed packets.
@@ -93,15 +93,16 @@ impl Node {
         let swim = Foca::with_custom_broadcast(identity, settings.swim(), swim_rng, Codec, news.clone());
         let services =
             Services::new(About { http: settings.http.clone(), version: settings.version.clone() });
-        // A random phase keeps nodes that start together from sending in lockstep.
+        // Rounds, heals and syncs begin at a random point of their periods, so that nodes that start together
+        // don't send in lockstep. Heals and syncs recur after several probe intervals, so they scale `phase`.
         let phase = settings.probe_interval.mul_f64(rng.random());
         Self {
             swim,
             effects: AccumulatingRuntime::new(),
             timers: BTreeMap::new(),
-            timer: 0,
+            timers_scheduled: 0,
             now: Duration::ZERO,
-            round: settings.gossip_interval.mul_f64(rng.random()),
+            next_round: settings.gossip_interval.mul_f64(rng.random()),
             counter: 0,
             windows: Windows::default(),
             outgoing: Vec::new(),
@@ -191,7 +192,7 @@ impl Node {
 
     /// Returns when [`run_timers`](Self::run_timers) has something to do.
     pub(super) fn next_deadline(&self) -> Duration {
-        self.timers.first_key_value().map_or(self.round, |((at, _), _)| self.round.min(*at))
+        self.timers.first_key_value().map_or(self.next_round, |((at, _), _)| self.next_round.min(*at))
     }
 
     /// Runs the timers and periodic work that are due at this time.
@@ -202,9 +203,9 @@ impl Node {
             let _ = self.swim.handle_timer(timer, &mut self.effects);
             self.settle();
         }
-        let is_round_due = self.round <= now;
+        let is_round_due = self.next_round <= now;
         if is_round_due {
-            self.round = now + self.settings.gossip_interval;
+            self.next_round = now + self.settings.gossip_interval;
             // Retry the attempts to join and look for other nodes. Then announce any change to this node's
             // pipeline list, and request the other nodes' changes.
             self.join_round();
@@ -238,11 +239,12 @@ impl Node {
         self.now = now;
         let mut content = packet;
         let head = Head::read(&mut content, &self.settings.formats.reads)?;
-        // The sender of a hello doesn't know this node's session yet, and a replayed hello is harmless. Any
-        // other packet must be addressed to this session, and must not have arrived before.
+        // The sender of a hello doesn't know this node's session yet, and a replayed hello is harmless.
         if head.kind == Kind::Hello {
             return self.take_hello(&head, content);
         }
+        // Any other packet must be addressed to this session, and must not have arrived before. `is_new` also
+        // records the packet as seen.
         if head.to != self.identity().session || !self.windows.is_new(head.from, head.counter) {
             return Err(Refused::Outdated);
         }
@@ -268,7 +270,7 @@ impl Node {
     /// a SWIM message. Schedules a request if this node's copy of that list is behind.
     fn take_gossip(&mut self, head: &Head, mut content: &[u8]) -> Result<(), Refused> {
         use bytes::Buf;
-        let last = content.try_get_u64()?;
+        let last_change = content.try_get_u64()?;
         match self.swim.handle_data(content, &mut self.effects) {
             // `DataFromOurselves` means that another node uses this node's name. Ignore it here, because that
             // node detects the conflict itself.
@@ -276,8 +278,8 @@ impl Node {
             Err(_) => return Err(Refused::Malformed),
         }
         self.settle();
-        self.copies.record_change(head.from, last);
-        self.copies.request_if_behind(head.from, last, self.now);
+        self.copies.record_change(head.from, last_change);
+        self.copies.request_if_behind(head.from, last_change, self.now);
         Ok(())
     }
 
@@ -297,8 +299,8 @@ impl Node {
     fn settle(&mut self) {
         while let Some((after, timer)) = self.effects.to_schedule() {
             // This counter gives timers with the same deadline different keys.
-            self.timer += 1;
-            self.timers.insert((self.now + after, self.timer), timer);
+            self.timers_scheduled += 1;
+            self.timers.insert((self.now + after, self.timers_scheduled), timer);
         }
         while let Some((to, packet)) = self.effects.to_send() {
             // Each packet begins with the number of the last change to this node's pipeline list. The
@@ -307,8 +309,8 @@ impl Node {
             let content = [&last_change.to_be_bytes(), &packet[..]].concat();
             self.send(Kind::Gossip, to.session, to.address, &content);
         }
-        while let Some(news) = self.effects.to_notify() {
-            match news {
+        while let Some(notification) = self.effects.to_notify() {
+            match notification {
                 OwnedNotification::MemberUp(node) | OwnedNotification::Rename(_, node) => {
                     // Start keeping a copy of that node's pipeline list.
                     self.copies.begin(node.session);

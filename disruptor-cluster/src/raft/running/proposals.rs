@@ -144,10 +144,11 @@ impl Replica {
         // `Begin` makes the followers undo what an earlier leader has done to the consumers but not
         // committed. There is no need to wait for its commit, because the log commits its entries in order.
         drop(self.propose(vote, Change::Begin(consumers)).await?);
-        // `propose_consumers` makes its last round once all events are committed.
-        let events_committed = Notify::new();
-        let events = async { self.propose_events(vote).await.map(|()| events_committed.notify_one()) };
-        futures_util::future::try_join(events, self.propose_consumers(vote, notes, &events_committed))
+        // This fires once, when the stream is closed and its last batch is committed. `propose_consumers`
+        // then makes its last round.
+        let events_ended = Notify::new();
+        let events = async { self.propose_events(vote).await.map(|()| events_ended.notify_one()) };
+        futures_util::future::try_join(events, self.propose_consumers(vote, notes, &events_ended))
             .await
             .map(drop)
     }
@@ -203,14 +204,14 @@ impl Replica {
         self.machine.wait_for_journal().await;
     }
 
-    /// Proposes the consumers' changes in rounds. After a round's commit, it tells `notes` which saves of
-    /// notes are replicated, which wakes those who wait for that. When `events_committed` is notified, this
-    /// makes one last round and returns.
+    /// Proposes the consumers' changes in rounds. After a round's commit, it confirms the round's notes as
+    /// replicated, which wakes the callers that wait for them. When `events_ended` fires, it makes one last
+    /// round and returns.
     async fn propose_consumers(
         &self,
         vote: Ballot,
         notes: NoteWatch,
-        events_committed: &Notify,
+        events_ended: &Notify,
     ) -> io::Result<()> {
         // The backlog skips the dead letters that are in the log already.
         let mut backlog = Backlog::new(self.machine.state().applied.dead_letters);
@@ -234,7 +235,7 @@ impl Replica {
             // `has_changes`, because the consumers will soon handle them.
             let is_idle = previous == Some(current);
             interval = if is_idle { self.lengthen_interval(interval) } else { PROGRESS_INTERVAL };
-            round = self.wait_for_round(interval, &notes, current.saved_notes, events_committed).await;
+            round = self.wait_for_round(interval, &notes, current.saved_notes, events_ended).await;
             previous = Some(current);
         }
     }
@@ -252,20 +253,20 @@ impl Replica {
         (2 * interval).min(self.turns.idle_interval())
     }
 
-    /// Waits until the next round is due, and returns its kind. That is after about `interval`, or sooner if
-    /// a note is saved or all events are committed. `known_notes` is the number of saves of notes that the
-    /// previous round has seen.
+    /// Waits until the next round is due, and returns its kind. A round is due after about `interval`, or
+    /// sooner if a note is saved or `events_ended` fires. `known_saves` is how many times notes had been
+    /// saved when the previous round began.
     async fn wait_for_round(
         &self,
         interval: Duration,
         notes: &NoteWatch,
-        known_notes: u64,
-        events_committed: &Notify,
+        known_saves: u64,
+        events_ended: &Notify,
     ) -> Round {
         tokio::select! {
             biased;
-            () = events_committed.notified() => return Round::Last,
-            () = notes.wait(known_notes) => {}
+            () = events_ended.notified() => return Round::Last,
+            () = notes.wait(known_saves) => {}
             // Any activity in the log cuts a lengthened interval short.
             () = self.machine.log.activity().proposals.notified(), if interval > PROGRESS_INTERVAL => {}
             () = tokio::time::sleep_until(self.turns.next(interval)) => {}

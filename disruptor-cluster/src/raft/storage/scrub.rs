@@ -16,12 +16,12 @@ use super::site::{Site, log_name};
 use super::wal;
 use crate::replication::checkpoint::NatsCheckpoint;
 
-/// Checks an open Raft log, and reports any damage. Returns whether the replica must be opened again. `from`
-/// is the first record that the log's retention must keep.
+/// Checks an open Raft log, and reports any damage. Returns whether the replica must be opened again. The
+/// log's retention must keep the records from `first_needed_record` on.
 fn scrub_log(
     log: &Log,
     directory: &Path,
-    from: Sequence,
+    first_needed_record: Sequence,
     report: &mut dyn FnMut(String),
 ) -> io::Result<bool> {
     // A log that has failed is closed, and must be opened again just like a damaged one.
@@ -33,10 +33,10 @@ fn scrub_log(
     // log, and read its files again.
     let mut files = log.wal();
     let Some(end) = files.end() else { return Ok(true) };
-    // `suspend` closes the files until the next write. A *spare* is a segment that is prepared but has no
-    // records yet, so a damaged spare can simply be removed. If either step fails, the result of the first
-    // reading counts.
-    let removed = files.suspend().and_then(|()| files.remove_damaged_spare(from));
+    // A *spare* is a segment that is prepared but has no records yet, so a damaged spare can simply be
+    // removed. The removal needs a suspended log, whose files stay closed until the next write.
+    let removed = files.suspend().and_then(|()| files.remove_damaged_spare(first_needed_record));
+    // `removed` is also `Ok` if no spare was damaged. After an error, the first reading's result stands.
     let damage = if removed.is_ok() { wal::find_damage(directory, end)? } else { Some(suspected) };
     // Unlock the log before reporting. `report` waits for the application, which may itself be waiting for a
     // write to the log.
