@@ -26,9 +26,9 @@ impl Progress {
         let mut from = self.from;
         let mut rest = &self.outcomes[..];
         // The outcomes are records in the order of their events. Cut before the first record that begins
-        // beyond `most` bytes: `bytes` is that record's offset, and `position` is its event's sequence.
-        while let Some((bytes, position)) = outcome::first_beyond(rest, most) {
-            let (outcomes, later) = rest.split_at(bytes);
+        // beyond `most` bytes. `position`, the sequence of that record's event, ends the chunk's range.
+        while let Some((offset, position)) = outcome::first_beyond(rest, most) {
+            let (outcomes, later) = rest.split_at(offset);
             parts.push(Self { consumer: self.consumer.clone(), from, position, outcomes: outcomes.to_vec() });
             from = position;
             rest = later;

@@ -78,10 +78,10 @@ impl Encoded {
     }
 
     /// Decompresses the next chunk, or reports that more input is needed. Fails if the body is invalid, or
-    /// expands too much. Any body may expand to `free_bytes`. Beyond that, the output so far may be at most
-    /// `MAX_RATIO` times the input, so that a small request can't fill the disk.
-    pub(super) fn step(&mut self, free_bytes: u64) -> Result<Step, ApiError> {
-        let max_bytes = free_bytes.max(self.compressed_bytes.saturating_mul(MAX_RATIO));
+    /// expands too much. Up to `exempt_bytes` of output are always allowed. Beyond that, the output so far is
+    /// limited to `MAX_RATIO` times the input, so that a small request can't fill the disk.
+    pub(super) fn step(&mut self, exempt_bytes: u64) -> Result<Step, ApiError> {
+        let max_bytes = exempt_bytes.max(self.compressed_bytes.saturating_mul(MAX_RATIO));
         if self.decompressed_bytes > max_bytes {
             let detail = format!("the body expands to more than {MAX_RATIO} times its compressed size");
             return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, detail)
@@ -93,8 +93,8 @@ impl Encoded {
                 Ok(Step::Output(part))
             }
             Err(error) if error.kind() == ErrorKind::WouldBlock => Ok(Step::NeedsInput),
-            // Treat an empty body as valid. Some clients set `Content-Encoding` on every request, even on
-            // requests without a body.
+            // Treat an empty body as valid, and report its end with `None`. Some clients set
+            // `Content-Encoding` on every request, even on requests without a body.
             Err(_) if self.compressed_bytes == 0 => Ok(Step::Output(None)),
             Err(error) => Err(ApiError::bad_request(format!("the body isn't valid {}: {error}", self.name))
                 .help(
@@ -114,11 +114,11 @@ mod tests {
     fn a_body_may_expand_without_bounds_only_up_to_the_free_size() {
         // A zstd frame of 1 MiB, whose blocks each repeat a line break 128 Ki times.
         let frame = [&b"\x28\xb5\x2f\xfd\x00\x38"[..], &[2, 0, 16, 10].repeat(7), &[3, 0, 16, 10]].concat();
-        let expand = |free_bytes| {
+        let expand = |exempt_bytes| {
             let headers = HeaderMap::from_iter([(CONTENT_ENCODING, "zstd".parse().expect("ASCII"))]);
             let mut encoded = Encoded::of(&headers)?.expect("it is compressed");
             encoded.push(Some(frame.clone().into()));
-            while let Step::Output(_) = encoded.step(free_bytes)? {}
+            while let Step::Output(_) = encoded.step(exempt_bytes)? {}
             Ok::<_, ApiError>(encoded.decompressed_bytes)
         };
         assert_eq!(expand(1 << 20).expect("within the free size"), 1 << 20);

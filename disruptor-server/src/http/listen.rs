@@ -101,8 +101,8 @@ fn serve_or_refuse(
 ) {
     let max_sockets = app.pipelines.max_connections();
     remove_finished(refusals);
-    // A refused connection should stay open briefly, so that the client gets the response. That takes a file
-    // descriptor, so it is closed at once if too many sockets are open.
+    // A refused connection should stay open briefly, so that the client gets the response. But if no file
+    // descriptor can be spared for that, the connection is closed at once.
     let has_spare_socket = connections.len() + refusals.len() < max_sockets.saturating_add(SPARE_REFUSALS);
     match admit_connection(app, peer, connections.len(), max_sockets) {
         Ok(Admitted { acceptor, memory }) => {
@@ -237,11 +237,11 @@ where
     // The fast path, `quick::serve`, answers small publishes and calls without hyper, for as long as the
     // requests suit it. Its future is boxed, so that its memory is freed when a connection switches to hyper.
     let rest = Box::pin(quick::serve(&mut stream, &app, &client)).await;
-    // `Request` has the bytes already read of a request that needs hyper. `Unread` means that the server is
-    // stopping, and the client may have sent more. That input is discarded, because closing a socket with
-    // unread input resets the connection, and the client may then miss its last response.
     let begun = match rest {
+        // A request needs hyper. `begun` is the part of it that the fast path has already read.
         quick::Rest::Request(begun) => begun,
+        // The server is stopping, and the client may have sent more. Discard that input, because closing a
+        // socket with unread input resets the connection, and the client may then miss its last response.
         quick::Rest::Unread => return Box::pin(linger::discard_input(socket, &app)).await,
         quick::Rest::Nothing => return,
     };

@@ -42,7 +42,7 @@ impl Pipeline {
         if !self.runs_stages() {
             return;
         }
-        match self.read_stop_note() {
+        match self.note_says_stopped() {
             // An operator has stopped the stages.
             Ok(true) => {}
             Ok(false) => self.stages.start(&self.stream),
@@ -61,8 +61,9 @@ impl Pipeline {
         // An operator's stop may hold the lock for long. Don't wait, because this method is called
         // periodically.
         let Ok(_switch) = self.switch.try_lock() else { return };
-        match self.read_stop_note() {
-            // An operator has stopped the stages. Stopping them here ends the retries.
+        match self.note_says_stopped() {
+            // An operator has stopped the stages, so end the retries. `stop` does that, and its list of busy
+            // stages isn't needed.
             Ok(true) => drop(self.stages.stop(Duration::ZERO)),
             Ok(false) => self.stages.retry_starts(&self.stream),
             // The note can't be read, so the stages stay failed until the next call. Their status already
@@ -109,12 +110,12 @@ impl Pipeline {
 
     /// Whether the note says that an operator has stopped the stages. An unreadable note counts as a stop.
     fn is_stop_saved(&self) -> bool {
-        self.read_stop_note().unwrap_or(true)
+        self.note_says_stopped().unwrap_or(true)
     }
 
     /// Returns whether an operator has stopped the stages. A damaged note counts as a stop: the operator then
     /// gets the alert about stopped stages, and starting them overwrites the note.
-    fn read_stop_note(&self) -> Result<bool, Error> {
+    fn note_says_stopped(&self) -> Result<bool, Error> {
         match self.stream.note(STAGES_NOTE) {
             Ok(note) => Ok(note.as_deref() == Some(STOPPED)),
             Err(Error::Damaged { .. }) => Ok(true),

@@ -95,13 +95,13 @@ pub(crate) struct Pipelines {
 }
 
 impl Pipelines {
-    /// Locks this directory, and lists its pipelines. An [`Opener`] then opens them. If a pipeline can't be
-    /// opened, the others still work.
+    /// Locks this directory, and lists its pipelines, but opens none of them. An [`Opener`] does that later.
+    /// If a pipeline can't be opened, the others still work.
     pub(crate) fn open(directory: &Path, kinds: StageKinds) -> io::Result<Self> {
         let lock = DirectoryLock::take(directory)?;
         // Finish the deletions that an earlier run has begun.
         remove_leftovers(directory)?;
-        // Create the file that holds some disk space back, or remove it if the disk is nearly full.
+        // Create the file that reserves some disk space, or remove that file if the disk is nearly full.
         adjust_reserve(directory);
         // Find out whether a stage has crashed the previous process, and record the crashes of this one.
         let crashes = kinds.watch_crashes(directory);

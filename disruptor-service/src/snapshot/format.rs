@@ -178,8 +178,8 @@ impl Snapshot {
             put_bytes(into, &self.clients);
         }
         if last_part >= Part::Sessions {
-            // The sessions' part begins with the caller and the session that the log's next entry may
-            // continue. An empty name stands for no caller.
+            // The sessions' part begins with `continued`: the caller and the session that the log's next call
+            // inherits if it doesn't name its client. An empty name stands for no caller.
             put_bytes(into, self.continued.caller.as_ref().map_or("", Caller::as_str).as_bytes());
             into.extend(self.continued.session.map_or(NO_SESSION, u64::from).to_le_bytes());
             put_bytes(into, &self.sessions);
@@ -256,7 +256,8 @@ impl Snapshot {
             self.clients = fields.bytes()?.to_vec();
         }
         if !fields.0.is_empty() {
-            // The sessions' part begins with the identity that the log's next entry may continue.
+            // The sessions' part begins with the identity that the log's next call inherits if it doesn't
+            // name its client. An empty name parses as no caller.
             self.continued.caller = Caller::parse(&decode_text(&mut fields)?);
             self.continued.session = match fields.u64()? {
                 NO_SESSION => None,

@@ -32,7 +32,7 @@ struct Expected {
     title: String,
     name: String,
     /// The least size limit that it should have.
-    bytes: i64,
+    min_limit: i64,
 }
 
 /// What is wrong with a stream.
@@ -113,16 +113,16 @@ impl Nats {
     /// that remains, however many streams have it.
     pub(crate) fn check_streams(&self, pipelines: &[(String, u64)]) -> Vec<String> {
         let settings = self.settings();
-        // No size limit is below 0 bytes, so the list's limit is never raised.
+        // The list's size limit is never raised, hence the minimum of 0.
         let list =
-            Expected { title: "the list of pipelines".to_owned(), name: list_name(settings), bytes: 0 };
+            Expected { title: "the list of pipelines".to_owned(), name: list_name(settings), min_limit: 0 };
         let logs = pipelines.iter().map(|(name, id)| Expected {
             title: format!("the log of `{name}`"),
             name: log_name(settings, name, *id),
-            bytes: self.keep_bytes(),
+            min_limit: self.keep_bytes(),
         });
         let checks = stream::iter([list].into_iter().chain(logs)).map(|expected| async move {
-            let cause = self.check_stream(&expected.name, expected.bytes).await;
+            let cause = self.check_stream(&expected.name, expected.min_limit).await;
             cause.map(|cause| Problem { title: expected.title, cause })
         });
         let found: Vec<_> = self.block_on(async || checks.buffered(PARALLEL_REQUESTS).collect().await);
@@ -130,9 +130,9 @@ impl Nats {
     }
 
     /// Makes at most one repair to a stream: raises its replica count if that is too low, or otherwise raises
-    /// its size limit if that is below `bytes`. If neither is needed, checks that its replicas are online.
-    /// Returns what is still wrong with the stream, or `None` if nothing is known to be wrong.
-    async fn check_stream(&self, name: &str, bytes: i64) -> Option<String> {
+    /// its size limit if that is below `min_limit`. If neither is needed, checks that its replicas are
+    /// online. Returns what is still wrong with the stream, or `None` if nothing is known to be wrong.
+    async fn check_stream(&self, name: &str, min_limit: i64) -> Option<String> {
         let Ok(Some(mut info)) = self.stream_info::<Value>("check a stream", name).await else {
             // A missing or unresponsive stream is reported by the code that uses it.
             return None;
@@ -145,8 +145,8 @@ impl Nats {
             let failure = self.update_stream("add replicas", name, config).await.err();
             return failure.map(|error| format!("NATS keeps {configured} of {wanted} replicas; {error}"));
         }
-        if has_limit_below(config, bytes) {
-            config["max_bytes"] = bytes.into();
+        if has_limit_below(config, min_limit) {
+            config["max_bytes"] = min_limit.into();
             let failure = self.update_stream("enlarge it to `keep`", name, config).await.err();
             return failure.map(|error| error.to_string());
         }

@@ -28,8 +28,8 @@ impl Replica {
         // its peers before it votes. The operator's request implies that the absent peers are lost, so stop
         // waiting for them.
         self.endpoint.identity.note_lost_peers();
-        // The replica begins its new history by reopening, and gives that up after this deadline. The time
-        // counts from now, because `resolve_list` can hang while it reads from the disk.
+        // The new history begins when the replica reopens, and is abandoned if that happens after the
+        // deadline. Set the deadline before `resolve_list`, so that a disk read that hangs there counts too.
         let deadline = Some(Instant::now() + REOPEN_TIMEOUT);
         // `REGISTRY` is the Raft group that replicates the list of pipelines.
         if self.key == Key::REGISTRY {
@@ -42,8 +42,8 @@ impl Replica {
     /// Begins a new history for the list of pipelines. The cluster's id comes from a replica that remembers
     /// it, or else from the list's contents. If neither has it, a new id is drawn.
     async fn resolve_list(&self, node: &Node, deadline: Option<Instant>) -> io::Result<()> {
-        // `lineage` is the replica's history, which includes the cluster's id. The replica forgets both when
-        // it loses its checkpoint.
+        // `lineage` is this replica's history, which includes the cluster's id. It is `None` if the replica
+        // has lost its checkpoint. Otherwise the list needn't be read, because `standings` will have the id.
         let has_forgotten_id = self.standing().lineage().is_none();
         let listed_id = if has_forgotten_id { node.listed_cluster().await? } else { None };
         let standings = Standings::gather(self).await;

@@ -101,8 +101,8 @@ impl Cluster {
         let Some(end) = unnoted_acceptance(log)? else { return Ok(()) };
         tracing::debug!(service, end, "this server's outputs are the accepted ones");
         let text = format!("{end} {}", self.node());
-        // Write the file before the note. Outputs whose file is older than the note count as outdated, so the
-        // other order would make this leader's own outputs outdated.
+        // Write the file before the note. Outputs count as outdated if the note records a later acceptance
+        // than their file. With the note written first, that would apply to this leader's own outputs.
         files::replace(&self.pipelines.stream_directory(&outputs_name(service)).join(FILE), text.as_bytes())?;
         Ok(log.save_note(NOTE, text.as_bytes())?)
     }

@@ -48,9 +48,10 @@ pub(super) fn system_limit(&LimitUse { limit, used, max, .. }: &LimitUse) -> Opt
     Some(Finding::new(level, AlertKind::SystemLimit, text, help).with_key(limit.name()))
 }
 
-/// Reports why the pipeline `name` takes no events. The name `CLUSTER` stands for all replicated pipelines
-/// while the server can't retrieve their names, so that alert names no pipeline. Returns `None` for the
-/// outage of a service.
+/// Reports why the pipeline `name` takes no events. Returns `None` for the outage of a service.
+///
+/// While the server can't retrieve the names of the replicated pipelines, `name` is the placeholder `CLUSTER`
+/// for all of them. The alert then names no pipeline.
 pub(super) fn outage(name: &str, Outage { cause, reason }: &Outage) -> Option<Finding> {
     let critical =
         |kind, text: &str, help: &str| Finding::new(Critical, kind, format!("{text}: {reason}"), help);
@@ -104,8 +105,7 @@ pub(super) fn service(status: &PipelineStatus) -> Option<Finding> {
         finding.alert.event = failure.sequence.and_then(|sequence| sequence.try_into().ok());
         return Some(finding);
     }
-    // In the first two cases, `status.problem` says why the service answers no requests. A detached service
-    // isn't running. "Both pipelines" are its log and its outputs.
+    // While the service is recovering or detached, `status.problem` says why it answers no requests.
     let finding = match (service.phase, &service.snapshot_problem) {
         (ServicePhase::Recovering, _) => Finding::new(
             Warning,
@@ -113,6 +113,7 @@ pub(super) fn service(status: &PipelineStatus) -> Option<Finding> {
             capitalize(status.problem.as_deref()?),
             "The service answers calls when the replay ends. More frequent snapshots shorten a recovery.",
         ),
+        // The service isn't running, because one of its two pipelines, the log or the outputs, isn't open.
         (ServicePhase::Detached, _) => Finding::new(
             Critical,
             AlertKind::Unavailable,
@@ -131,9 +132,8 @@ pub(super) fn service(status: &PipelineStatus) -> Option<Finding> {
     Some(finding)
 }
 
-/// Reports a pipeline that is stopped or accepts no events. A pipeline that isn't *served* is run by the
-/// program that embeds the server. If a served pipeline accepts no events, the rule `outage` reports that
-/// instead.
+/// Reports a pipeline that is stopped or accepts no events. The server runs a *served* pipeline itself. Any
+/// other pipeline is run by the program that embeds the server.
 pub(super) fn state(status: &PipelineStatus) -> Option<Finding> {
     let finding = match (status.state, status.source.is_served()) {
         (PipelineState::Stopped, true) => Finding::new(
@@ -154,6 +154,7 @@ pub(super) fn state(status: &PipelineStatus) -> Option<Finding> {
             format!("The pipeline accepts no events: {}", status.problem.as_deref()?),
             "Fix the cause. Agents resume by themselves; a failed pipeline must be started again.".to_owned(),
         ),
+        // This includes a served pipeline that accepts no events, which the rule `outage` reports.
         _ => return None,
     };
     Some(finding)

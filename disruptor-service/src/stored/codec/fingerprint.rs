@@ -71,10 +71,10 @@ fn mix(hash: u64, value: u64) -> u64 {
     mixed ^ (mixed >> 31)
 }
 
-/// Hashes a name or a text together with its kind. Most are short, and take only a few inlined steps. The
-/// names of types and fields are constants, so the compiler can then hash them at compile time.
+/// Hashes a name or a text together with its kind. Most are short, and take only a few inlined steps. That
+/// lets the compiler hash the short names of types and fields at compile time.
 #[inline(always)]
-fn named(kind: Kind, name: &str) -> u64 {
+fn hash_text(kind: Kind, name: &str) -> u64 {
     if name.len() > MAX_SHORT_TEXT_BYTES {
         return XxHash64::oneshot(kind as u64, name.as_bytes());
     }
@@ -238,7 +238,7 @@ impl Walk {
             Kind::Sequence => self.keeps_order && !is_hash_set(self.type_name),
             _ => true,
         };
-        Ok(Parts { walk: self, hash: named(kind, name), is_ordered, key: 0 })
+        Ok(Parts { walk: self, hash: hash_text(kind, name), is_ordered, key: 0 })
     }
 }
 
@@ -281,7 +281,7 @@ impl<'a> Serializer for &'a mut Walk {
 
     #[inline]
     fn serialize_str(self, value: &str) -> Hashed {
-        Ok(named(Kind::Text, value))
+        Ok(hash_text(Kind::Text, value))
     }
 
     fn collect_str<T: Display + ?Sized>(self, value: &T) -> Hashed {
@@ -310,15 +310,15 @@ impl<'a> Serializer for &'a mut Walk {
     }
 
     fn serialize_unit_struct(self, name: &'static str) -> Hashed {
-        Ok(named(Kind::Unit, name))
+        Ok(hash_text(Kind::Unit, name))
     }
 
     fn serialize_unit_variant(self, _: &'static str, _: u32, variant: &'static str) -> Hashed {
-        Ok(named(Kind::Variant, variant))
+        Ok(hash_text(Kind::Variant, variant))
     }
 
     fn serialize_newtype_struct<T: Serialize + ?Sized>(self, name: &'static str, value: &T) -> Hashed {
-        Ok(mix(named(Kind::Newtype, name), self.part(None, value)?))
+        Ok(mix(hash_text(Kind::Newtype, name), self.part(None, value)?))
     }
 
     fn serialize_newtype_variant<T: Serialize + ?Sized>(
@@ -328,6 +328,7 @@ impl<'a> Serializer for &'a mut Walk {
         variant: &'static str,
         value: &T,
     ) -> Hashed {
+        // The variant's name enters the hash, and the trace's path, as the name of the only field.
         let mut parts = self.open(Kind::Variant, "")?;
         parts.field(variant, value)?;
         parts.close()
@@ -389,7 +390,7 @@ impl<'a> Serializer for &'a mut Walk {
     }
 }
 
-/// Hashes formatted text like [`named`], without allocating it.
+/// Hashes formatted text like [`hash_text`], without allocating it.
 struct Text {
     long: XxHash64,
     start: [u8; MAX_SHORT_TEXT_BYTES],
@@ -403,17 +404,18 @@ impl Default for Text {
 }
 
 impl Text {
-    /// Returns the hash that `named` gives the same text. A text that fits into `start` is hashed from there,
-    /// and a longer one has been hashed piece by piece in `long`.
+    /// Returns the hash that `hash_text` gives the same text. A text that fits into `start` is hashed from
+    /// there, and a longer one has been hashed piece by piece in `long`.
     fn finish(&self) -> u64 {
         let short = self.start.get(..self.length).and_then(|text| str::from_utf8(text).ok());
-        short.map_or_else(|| self.long.finish(), |text| named(Kind::Text, text))
+        short.map_or_else(|| self.long.finish(), |text| hash_text(Kind::Text, text))
     }
 }
 
 impl Write for Text {
     fn write_str(&mut self, text: &str) -> fmt::Result {
-        // The final length is still unknown, so each piece goes to `start`, if it fits, and also to `long`.
+        // Short and long texts are hashed differently, and the final length is still unknown. So prepare for
+        // both: copy each piece to the buffer `start` if it fits, and also feed it to the hasher `long`.
         if let Some(room) = self.start.get_mut(self.length..self.length + text.len()) {
             room.copy_from_slice(text.as_bytes());
         }
@@ -449,7 +451,7 @@ impl Parts<'_> {
     fn field<T: Serialize + ?Sized>(&mut self, name: &str, value: &T) -> Result<(), Refusal> {
         // This uses `?` rather than a closure, so that the name's hash is computed at compile time.
         let hash = self.walk.part(Some(name), value)?;
-        self.add(named(Kind::Text, name), hash);
+        self.add(hash_text(Kind::Text, name), hash);
         Ok(())
     }
 

@@ -95,8 +95,8 @@ impl Matcher<'_> {
         {
             return self.add_copy(index, original);
         }
-        // Known content that has grown. This comes after the search for an original, because the added bytes
-        // of a copy are in its original too.
+        // Known content that has grown. Copies must be ruled out first: a copy's additional bytes are also in
+        // its original, so reading both files would publish those bytes twice.
         if let Some(at) = continued {
             return self.continue_in(at, index);
         }
@@ -118,7 +118,7 @@ impl Matcher<'_> {
             self.await_rest(file, at);
             return Ok(());
         }
-        match self.explain_shorter(file, &candidates) {
+        match self.classify_shorter(file, &candidates) {
             Some(Shorter::Unfinished) => {
                 self.postponed.insert(file.index);
                 Ok(())
@@ -128,7 +128,7 @@ impl Matcher<'_> {
         }
     }
 
-    /// Returns the indices of the known files that have no entry yet, and whose content `file` may hold.
+    /// Returns the indices of the known files without an entry that `file` might match, best candidate first.
     /// `unmatched` and `missing` are as in `match_by_content`.
     fn candidates(
         &self,
@@ -139,10 +139,9 @@ impl Matcher<'_> {
         let files = &self.all.files;
         // These have the same name as the file, or the same first bytes.
         let mut candidates = missing.candidates(&file.entry, &file.fingerprint)?;
-        // `missing` was built before this step began, and earlier entries may have matched some of its files
-        // since.
+        // `missing` is built once for each scan, so it still lists files that earlier entries have matched.
         candidates.retain(|at| self.entry_of[*at].is_none());
-        // Put the best candidate first: the longest, then one that isn't gone, and then the newest.
+        // The longest is best. Among equally long files, prefer one that isn't gone, and then the newest.
         candidates.sort_by_key(|at| (Reverse(files[*at].length()), files[*at].is_gone, Reverse(*at)));
         candidates.retain(|at| self.may_hold_content(file, &files[*at], unmatched));
         Ok(candidates)
@@ -184,9 +183,8 @@ impl Matcher<'_> {
         find(missing, |at| {
             let known = &self.all.files[at];
             // A file that continues a skipped one is skipped too. So a longer file must not match, because
-            // its additional data would never be read. The lengths can be compared only if the record has the
-            // skipped file's whole length, which `is_measured` checks.
-            let needs_same_length = known.is_left_out && is_measured(known, &file.entry)?;
+            // its additional data would never be read.
+            let needs_same_length = known.is_left_out && is_whole_length_known(known, &file.entry)?;
             if needs_same_length && known.length() != file.fingerprint.length {
                 return Ok(false);
             }
@@ -221,9 +219,9 @@ impl Matcher<'_> {
         self.awaited.insert(known.number);
     }
 
-    /// Compares `file` with the `missing` known files that are longer. Returns whether it is an unfinished
-    /// rewrite or a rotated copy of one, or `None` if it is neither.
-    fn explain_shorter(&self, file: &Newcomer, missing: &[usize]) -> Option<Shorter> {
+    /// Decides whether `file` is a shorter form of one of the `missing` known files: either its unfinished
+    /// rewrite, or its rotated copy. Returns `None` if `file` is neither.
+    fn classify_shorter(&self, file: &Newcomer, missing: &[usize]) -> Option<Shorter> {
         let is_longer = |known: &&Known| !known.is_gone && known.length() > file.fingerprint.length;
         for known in missing.iter().map(|at| &self.all.files[*at]).filter(is_longer) {
             // `waits` is false under `disruptor run`, which has no later scan to wait for.
@@ -274,8 +272,8 @@ impl Matcher<'_> {
         let length = entry.fingerprint()?.length;
         let start = entry.start()?;
         if self.is_behind_with_rotations(&entry.name) {
-            // This server has yet to rotate `entry`, which may be so old that it is gone on the other server.
-            // Accept any file whose first bytes may be the same.
+            // This server has yet to rotate `entry`. Its content may be so old that the other server has
+            // recorded it as gone, so gone files count too. The first bytes need only be a possible match.
             return Ok(self.find_without_entry(|known| {
                 (self.is_from_other_server(known) || known.is_gone)
                     && may_be_renamed_original(known, entry, length)
@@ -375,7 +373,8 @@ impl Matcher<'_> {
             // A file that was created before the currently written log file can't be a copy of that log file.
             Ok(true) => Ok(!self.predates_live_file(entry, other)),
             Ok(false) => Ok(false),
-            // `NotFound` means that the whole scan is out of date. Any other error only rules out this file.
+            // `NotFound` means that a file was renamed or removed after it was listed, so the whole scan is
+            // out of date. Any other error only rules out `other` as the original.
             Err(error) if error.kind() == ErrorKind::NotFound => Err(error),
             Err(_) => Ok(false),
         }
@@ -442,12 +441,12 @@ fn has_name_or_inode_of(entry: &Entry, known: &Known) -> bool {
 }
 
 /// Whether the recorded length of a skipped file is its whole length, and not just that of its beginning.
-fn is_measured(skipped: &Known, entry: &Entry) -> io::Result<bool> {
-    // Of a compressed file that predates the input, only the first `MAX_LEFT_OUT_BYTES` were fingerprinted. A
-    // copy always has a full fingerprint.
+fn is_whole_length_known(skipped: &Known, entry: &Entry) -> io::Result<bool> {
+    // A skipped file that isn't a copy predates the input. If such a file is compressed, its fingerprint
+    // covers only the first `MAX_LEFT_OUT_BYTES`.
     let is_large_archive = skipped.copy_of.is_none() && skipped.length() >= MAX_LEFT_OUT_BYTES;
-    // Without a fingerprint, `length` may be just the number of first bytes that the record has a hash of.
-    // That is probably so if it equals the number of first bytes that `entry.start()` returns.
+    // Without a fingerprint, `length` may be just that of the *head*, the first bytes that the record has a
+    // hash of. That is probably so if `entry.start()`, the entry's own head, has the same length.
     let may_be_head_only = skipped.fingerprint.is_none() && skipped.length() == entry.start()?.len() as u64;
     Ok(!is_large_archive && !may_be_head_only)
 }
