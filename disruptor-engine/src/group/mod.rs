@@ -143,7 +143,10 @@ fn has_dead_letters(core: &StreamCore, name: &str) -> Result<bool, ConsumeError>
 }
 
 /// Returns the group with this name, or `None` if there is none. A group that isn't in `loaded` yet is read
-/// from its files, and added. If the stream was cut back to `new_end`, such a group is rolled back too.
+/// from its files, and added.
+///
+/// `new_end` is `None` for an ordinary load. Otherwise the stream has lost its events from that sequence on,
+/// and a group that is read from its files is rolled back to that sequence, in memory.
 fn load(
     core: &Arc<StreamCore>,
     loaded: &mut LoadedGroups,
@@ -314,8 +317,10 @@ impl Stream {
     }
 
     /// Ends the expired leases of all groups, writes their dead letters, and frees the memory of unused
-    /// groups. Pulls and acknowledgements do the same for their own group, so call this about once a second
-    /// only if workers may be absent. A failure appears as the group's [problem](GroupInfo::problem).
+    /// groups. A failure appears as the group's [problem](GroupInfo::problem).
+    ///
+    /// Pulls and acknowledgements do the same for their own group. So this is needed only if a group might
+    /// have no workers for a while. In that case, call it about once a second.
     pub fn maintain_groups(&self) {
         if check_writable(self.core()).is_err() {
             return;

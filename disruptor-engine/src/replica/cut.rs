@@ -41,17 +41,16 @@ fn cut_consumer(consumers: &Consumers, named: &Named, remaining: Range<Sequence>
     // A group may save the latest changes to its state in a separate note, which `is_changes` recognises.
     let is_part_of_group = named.is_group() || named.is_changes();
     if !is_part_of_group {
-        // This moves aside a note that was saved after one of the removed events. The leader has its own
-        // note.
+        // Unlike `history::roll_back`, this doesn't keep a note that was saved after a removed event, but
+        // moves it aside. The leader has its own version of the note.
         return named.cut(remaining);
     }
     // A group is ahead if its position or its saved state includes removed events.
     if history::is_ahead(consumers, named, remaining.end) {
         return history::roll_back(consumers, named, remaining);
     }
-    // Leave any other group unchanged, even if it has leases on removed events. It must stay an exact copy of
-    // the leader's group, or the changes that the leader sends wouldn't fit it. The leader limits those
-    // leases.
+    // A group that isn't ahead stays unchanged. It must remain an exact copy of the leader's group, or the
+    // changes that the leader sends wouldn't fit. If it has leases on removed events, the leader limits them.
     Ok(())
 }
 

@@ -59,7 +59,7 @@ impl StreamCore {
             return;
         }
         // Take only the ids of events before the journal's first one. Later ids come from the journal's
-        // events.
+        // events. If the journal can't be read, the range ends at 0, so no id is taken.
         let removed = self.window_start()..self.tail().first_sequence().unwrap_or(0);
         ids.retain(|id| removed.contains(&id.sequence));
         lock(&self.ids).add_earlier(&ids);
@@ -73,6 +73,7 @@ impl StreamCore {
             return true;
         }
         let Ok(first) = self.tail().first_sequence() else { return false };
+        // The result of this call doesn't show a failed save, so check `first_unsaved_id` instead.
         self.save_ids_below(first);
         first <= self.first_unsaved_id()
     }
@@ -96,13 +97,14 @@ impl StreamCore {
         }
         // Waiting for the lock could deadlock. The caller may be the writer, and a publisher may keep the
         // lock until the writer makes room in the queue.
-        let Some(known) = try_lock(&self.ids) else { return first_unsaved };
+        let Some(locked_ids) = try_lock(&self.ids) else { return first_unsaved };
         let committed = self.signal.committed();
-        let ids = known.plain_with_prefix(prefix, self.window_start()..committed);
-        drop(known);
+        let ids = locked_ids.plain_with_prefix(prefix, self.window_start()..committed);
+        drop(locked_ids);
 
-        // Only some events have an id with the prefix. If no unsaved id is below `first`, nothing needs
-        // writing yet. Otherwise, save the ids of all committed events.
+        // `first_unsaved` is only a lower bound, because not every event has an id with the prefix. Find the
+        // first event that really has an unsaved id. If retention keeps that event, only raise the bound.
+        // Otherwise, save the ids of all committed events.
         let oldest_unsaved = ids.iter().find(|id| id.sequence >= first_unsaved);
         let first_to_save = oldest_unsaved.map_or(committed, |id| id.sequence);
         if first <= first_to_save {
@@ -149,7 +151,8 @@ impl StreamCore {
         space.is_none_or(|space| space.has_room_for(bytes as u64))
     }
 
-    /// Rewrites the notes that lack some of these ids. Returns whether all the ids are saved now.
+    /// Saves these ids, and returns whether all of them are saved now. The ids are spread over `NOTES` notes
+    /// by their sequences, and only the notes that lack some of their ids are rewritten.
     fn save_kept_ids(&self, ids: &[PlainId]) -> bool {
         let id_window = self.options.id_window;
         let needed_bytes = ROOM_FACTOR * ids.iter().map(|id| id.id.len()).sum::<usize>();
@@ -161,8 +164,8 @@ impl StreamCore {
                 are_all_saved = false;
                 continue;
             };
-            let own_ids = ids.iter().filter(|id| id_notes::number_of(id.sequence, id_window) == number);
-            let bytes = id_notes::encode(own_ids);
+            let ids_of_note = ids.iter().filter(|id| id_notes::number_of(id.sequence, id_window) == number);
+            let bytes = id_notes::encode(ids_of_note);
             // Skip a note that has these ids already. Compare only its end, because it may begin with older
             // ids that have since left the window.
             if saved.unwrap_or_default().ends_with(&bytes) {

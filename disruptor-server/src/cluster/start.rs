@@ -104,9 +104,10 @@ impl Cluster {
         Ok(())
     }
 
-    /// Updates the error that clients get for each replica that isn't open yet. Before the cluster started,
-    /// `find_replicas` has recorded each replica as a failure, with the reason that the server has no
-    /// cluster.
+    /// Replaces the error that clients get for each replica that isn't open yet.
+    ///
+    /// `Pipelines::find_replicas` has listed every replica among the failed pipelines, with the error that
+    /// the server has no cluster. That is no longer true once the cluster starts.
     fn explain_unopened_replicas(&self, records: &BTreeMap<String, Record>) {
         for name in self.pipelines.failures().into_keys() {
             if is_replica(&self.pipelines.directory().join(&name)) {
@@ -118,10 +119,13 @@ impl Cluster {
         }
     }
 
-    /// Starts the cluster's threads: one that gossips this server's roles and spreads the leaders, one that
-    /// probes the disk, one for each service that checks its outputs, and one that follows the cluster's list
-    /// of pipelines. The last waits up to `join_timeout` for another server before it declares this server's
-    /// pipelines.
+    /// Starts the cluster's threads:
+    ///
+    /// - `cluster-gossip` gossips this server's roles, and spreads the leaders over the servers.
+    /// - `cluster-disk` probes the disk.
+    /// - `cluster-service` checks a service's outputs. Each service has such a thread.
+    /// - `cluster-pipelines` follows the cluster's list of pipelines. It waits up to `join_timeout` for
+    ///   another server before it declares this server's pipelines.
     fn start_threads(self: &Arc<Self>, join_timeout: Duration) -> Result<(), Error> {
         let mut balancer = Balancer::new();
         self.repeat("cluster-gossip", move |cluster| {

@@ -101,8 +101,8 @@ pub(super) fn read_definition(
 
 /// Fills in the server's defaults for the settings that a definition omits.
 ///
-/// If the pipeline exists, a default applies only if the pipeline already has that value. Otherwise, sending
-/// the same definition again would change a pipeline that was created before the default was set.
+/// For an existing pipeline, a default applies only if the pipeline already has that value. The pipeline
+/// might be older than the default, and sending its definition again must not change it.
 fn with_defaults(app: &App, definition: Definition) -> Definition {
     let mut defaults = app.settings().defaults.clone();
     if defaults == Defaults::default() {

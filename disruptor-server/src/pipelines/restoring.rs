@@ -108,7 +108,10 @@ pub(crate) struct UnfinishedRestores {
 }
 
 /// Reads the file [`WANTED_DEFINITION`] in an entry of the data directory. Returns `None` if the file is
-/// missing or unusable, or defines another pipeline. Fails only if another attempt may succeed.
+/// missing or unusable, or defines another pipeline.
+///
+/// An error makes the cluster repeat its search later. So this fails only for a read error that might be
+/// temporary, and treats a damaged or forbidden file like a missing one.
 fn read_wanted_definition(entry: &fs::DirEntry) -> io::Result<Option<Definition>> {
     use io::ErrorKind::{InvalidData, NotADirectory, NotFound, PermissionDenied};
     let text = match files::read_sealed(&entry.path().join(WANTED_DEFINITION)) {
@@ -227,7 +230,8 @@ impl Pipelines {
         match &replicated {
             Ok(_) => self.end_restore(&name),
             // `finish_restore` only queues the pipeline. The cluster keeps trying to convert it, also after a
-            // restart.
+            // restart. If `open_restored` has failed and left no pipeline, the cluster finds no
+            // `WANTED_DEFINITION`, and takes the pipeline off its queue again.
             Err(_) => cluster.finish_restore(definition),
         }
         replicated

@@ -153,11 +153,11 @@ fn max_start_delay(builder: &Builder) -> Duration {
 /// Begins to open the stored pipelines, and creates the configured ones. If some pipelines are left to open,
 /// this returns the `Opener`, which opens them on background threads.
 fn open_and_create_pipelines(app: &Arc<App>, config: Config) -> Result<Option<Opener>, Error> {
-    let openers_app = Arc::clone(app);
-    let opener = Opener::start(&app.pipelines, move || log_failures(&openers_app));
+    let app_for_opener = Arc::clone(app);
+    let when_done = move || log_failures(&app_for_opener);
+    let opener = Opener::start(&app.pipelines, when_done);
     create_pipelines(app, config)?;
-    // Log the pipelines that can't be opened. An opener does that itself when it is done, through the closure
-    // above. Without one, all pipelines have been tried already.
+    // Without an opener, all pipelines have been tried already, and nothing calls `when_done`.
     if opener.is_none() {
         log_failures(app);
     }
@@ -277,7 +277,8 @@ fn has_only_name(definition: &Definition) -> bool {
 pub(super) fn log_failures(app: &App) {
     for (name, problems) in app.pipelines.failures() {
         if app.cluster.as_ref().is_some_and(|cluster| cluster.status(&name).is_some()) {
-            // The cluster is still opening this replica, so this isn't a failure.
+            // A replica is listed among the failures until the cluster has opened it. The replication of this
+            // one is running, so the cluster is still opening it.
             continue;
         }
         for problem in problems {

@@ -182,8 +182,9 @@ impl<D: Declaration> Replay<D> {
         }
     }
 
-    /// Returns true if a real start would skip this failure. If that takes one of the operator's
-    /// `unused_skips`, it is removed from the list.
+    /// Returns true if a real start would skip this failure. `unused_skips` has the sequences that the
+    /// operator has asked to skip. If the decision needs such a request, the request is removed from the
+    /// list, even if it comes too late.
     fn decide_to_skip(
         &self,
         stored: &Stored,
@@ -211,7 +212,7 @@ impl<D: Declaration> Replay<D> {
     pub fn state_at(&self, sequence: Sequence) -> Result<StateAt<D>, Failure> {
         let stored = self.open()?;
         let start = self.nearest_start(&stored, sequence)?;
-        let mut pass = self.start(&stored, start.survey)?;
+        let mut pass = self.begin_pass(&stored, start.survey)?;
         while pass.machine.next() <= sequence {
             let has_log_ended = pass.step()?.is_none();
             if has_log_ended {
@@ -226,17 +227,20 @@ impl<D: Declaration> Replay<D> {
     fn nearest_start(&self, stored: &Stored, sequence: Sequence) -> Result<Start, Failure> {
         let manifest = self.plan(stored.survey.clone())?.manifest;
         let latest_first = self.possible_starts(stored, &manifest);
-        let last = stored.survey.log.end - 1;
-        if last < 0 {
+        let highest = stored.survey.log.end - 1;
+        if highest < 0 {
             return Err(unreadable("the log is empty"));
         }
         // Find the lowest `sequence` that can be asked for: the last entry that the earliest start includes.
         // A start at 0 includes no entry, so the lowest is then 0.
-        let oldest = latest_first.last().map_or(0, Start::last_included).max(0);
+        let earliest_start = latest_first.last();
+        let lowest = earliest_start.map_or(0, Start::last_included).max(0);
         let no_state = || {
-            unreadable(format!("the log has no state at sequence {sequence}; choose from {oldest} to {last}"))
+            unreadable(format!(
+                "the log has no state at sequence {sequence}; choose from {lowest} to {highest}"
+            ))
         };
-        if !(oldest..=last).contains(&sequence) {
+        if !(lowest..=highest).contains(&sequence) {
             return Err(no_state());
         }
         latest_first.into_iter().find(|start| start.last_included() <= sequence).ok_or_else(no_state)
@@ -290,7 +294,8 @@ impl<D: Declaration> Replay<D> {
     /// that a real start would refuse.
     fn force_skips(&self, stored: &mut Stored) -> Result<(), Failure> {
         for &sequence in &self.shared.config.forced_skips {
-            // The stages may have gone past a recorded skip, so the check would take its input for handled.
+            // Don't check a skip that is already recorded. The stages might have gone past it since, and
+            // `check_forced_skip` would then refuse it as an input that was handled.
             if stored.decisions.skipped_inputs().contains(&sequence) {
                 continue;
             }
@@ -372,7 +377,7 @@ impl<D: Declaration> Replay<D> {
 
     /// Sets up a replay: creates the stages, restores the snapshot that the plan for `survey` chooses, if
     /// any, and opens the log at the first entry to replay.
-    fn start(&self, stored: &Stored, survey: Survey) -> Result<Pass<D>, Failure> {
+    fn begin_pass(&self, stored: &Stored, survey: Survey) -> Result<Pass<D>, Failure> {
         let recipe = lock(&self.shared.recipe);
         let decisions = stored.decisions.clone();
         let machine =
@@ -383,7 +388,7 @@ impl<D: Declaration> Replay<D> {
     /// Replays the log, and compares this build's results with the recorded ones. `survey` has the snapshots
     /// from which the replay may begin.
     fn check(&self, stored: &Stored, survey: &Survey, manifest: &Manifest) -> Result<Verification, Failure> {
-        let pass = self.start(stored, survey.clone())?;
+        let pass = self.begin_pass(stored, survey.clone())?;
         // These values say which of the recorded hashes apply to this build, and so are compared.
         let compared = Compared {
             accepted_below: stored.decisions.accepted_below,
@@ -395,7 +400,7 @@ impl<D: Declaration> Replay<D> {
         let (mut report, divergence) = pass.verify(compared)?;
         if let Some(divergence) = divergence {
             // The first pass has kept too little to describe the difference, so replay again.
-            let second_pass = self.start(stored, survey.clone())?;
+            let second_pass = self.begin_pass(stored, survey.clone())?;
             report.difference = Some(second_pass.explain(divergence, &self.outputs)?);
         }
         Ok(report)

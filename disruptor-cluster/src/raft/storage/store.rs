@@ -151,8 +151,9 @@ impl Site {
             return self.renew(&Checkpoint { past: stored.past, ..fresh }, Some(reason), report);
         }
         if stored.births != fresh.births {
-            // The node's whole directory has a new birth time, and may be a copy. `Identity` settles that for
-            // all the node's replicas, and keeps them from voting meanwhile. So only store the new times.
+            // `is_from_copy` was false, so the node's whole directory has a new birth time. It might be a
+            // copy. `Identity` decides that for all the node's replicas, and keeps them from voting
+            // meanwhile. So only store the new times here.
             stored.births = fresh.births;
             self.write_checkpoint(&stored)?;
         }
@@ -179,15 +180,15 @@ impl Site {
         if !self.directory.join("journal").try_exists()? {
             return Ok(Past::Nothing);
         }
-        // The stream is local, or is a replica that has lost `replica.json`. Only a replica has the consumer
-        // `REPLICATE`. It must not be mistaken for a local stream, which founds its Raft group without asking
-        // the other nodes.
+        // The stream is local, or is a replica that has lost `replica.json`. Tell them apart by the consumer
+        // `REPLICATE`, which only a replica has. The difference matters, because a local stream founds its
+        // Raft group without asking the other nodes.
         let was_replicated = ConsumerFiles::exist(&self.directory, REPLICATE).map_err(io::Error::other)?;
         if !was_replicated {
             return Ok(Past::Local);
         }
-        // Without the checkpoint, the history of a replica on Raft is unknown. A replica without Raft logs
-        // comes from NATS, and has lost its rank among the replicas there with the file.
+        // A replica with Raft logs has run on Raft, but only the checkpoint could say in which history. Any
+        // other replica comes from NATS. Its rank among the replicas there was in the lost `replica.json`.
         let has_run_on_raft = !self.try_logs()?.is_empty();
         Ok(if has_run_on_raft { Past::Nothing } else { Past::Nats(NatsRank::LOST) })
     }
@@ -349,8 +350,8 @@ impl Site {
         // may have created an empty directory here.
         let is_stream_in_place = has_entries(&self.directory)?;
         if is_stream_in_place {
-            // Undo the restart. The old replica may vote again, and the prepared replica, which has a copy of
-            // its earlier vote, would forget the new one.
+            // Undo the restart. The prepared replica has a copy of the old replica's vote. If the old replica
+            // voted again, a later switch to the prepared one would forget that newer vote.
             return self.discard_next();
         }
         self.finish_restart(report)
@@ -393,8 +394,8 @@ impl Site {
         if !prepared.directory.try_exists()? {
             return Ok(());
         }
-        // The restart may have moved the log into the prepared replica, before an operator moved the old
-        // stream back. That log must not be removed.
+        // The prepared replica can have the only copy of the log. That happens if the restart had already
+        // moved the log there, and an operator then moved the old stream back into place.
         self.take_log_back(&prepared)?;
         fs::remove_dir_all(&prepared.directory)
     }
@@ -473,8 +474,8 @@ impl Site {
 }
 
 impl Store {
-    /// Makes the replica the only voter of a new history, which begins in a term after `term`. `name` is that
-    /// of this node.
+    /// Makes the replica the only voter of a new history, which begins in a term after `term`. `name` is this
+    /// node's name.
     pub(crate) async fn seed(
         &self,
         site: &Arc<Site>,
@@ -493,14 +494,14 @@ impl Store {
 
     /// Resets the log and the applied state in memory, as if the first entry of `history` had just made this
     /// replica the only voter. That entry's term is later than both `term` and the replica's vote.
-    fn switch_to_history(&self, site: &Site, history: History, term: u64, name: &str) {
+    fn switch_to_history(&self, site: &Site, history: History, term: u64, node_name: &str) {
         let mut log = self.machine.log.state();
         let mut state = self.machine.state();
         let new_term = term.max(log.vote.unwrap_or_default().term) + 1;
         let vote = Ballot { term: new_term, leader: self.replica, is_won: false };
         let first_entry = Id { term: new_term, leader: self.replica, index: next_index(log.last()) };
 
-        let applied = self.applied_as_only_voter(site, name, first_entry);
+        let applied = self.applied_as_only_voter(site, node_name, first_entry);
         let next = applied.next;
         let is_partial = false;
         *state = State::new(applied, is_partial);
@@ -524,9 +525,9 @@ impl Store {
         if let Some(known_end) = self.salvaged {
             // `self.salvaged` only says where those events end, so read the former logs again.
             let salvaged = site.unblock(move |site| site.salvage_logs(replica, committed)).await?;
-            // Fail if fewer events are found than when the replica was opened, and don't drop the others yet.
-            // A disk's read error looks like damage, but may be temporary. The next opening finds out what is
-            // left.
+            // Fail if fewer events are found than when the replica was opened. Going on would give up the
+            // missing events, although the cause might be a temporary read error that only looks like damage.
+            // The next opening finds out what is left.
             let Some(salvaged) = salvaged.filter(|it| it.end >= known_end) else {
                 return Err(io::Error::other("some events in its former Raft log can no longer be read"));
             };
@@ -541,14 +542,16 @@ impl Store {
         Ok(())
     }
 
-    /// Closes the files, after openraft has stopped. `release` takes the stream from the application.
+    /// Closes the files, after openraft has stopped. Before that, it calls `release`, which must make the
+    /// application stop using the stream.
     pub(crate) fn close(self, release: impl FnOnce()) {
         let Self { stream, machine, .. } = self;
         // Let the stream close without waiting for Raft to commit its remaining events.
         machine.stream.detach();
         let has_uncommitted_events = stream.next_sequence() > stream.committed();
         if has_uncommitted_events {
-            // They will never be committed here. Close early, so that the application stops waiting for them.
+            // These events will never be committed here. Close the stream for all its handles before
+            // `release`, so that the application stops waiting for them. Otherwise the stream closes below.
             stream.clone().close();
         }
         release();

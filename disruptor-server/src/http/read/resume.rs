@@ -37,8 +37,8 @@ impl LastEvent {
         if self.sequence < hosted.pipeline.stream().committed() {
             return self.check_time(name, hosted);
         }
-        // The event isn't committed here, but a standby may just be behind the server that the reader used
-        // before.
+        // The event isn't committed here. But this server might be a standby that is behind the server that
+        // the reader used before, so ask the leader. For a service's outputs, ask the service's leader.
         if let Some(leader) = Leader::find(app, outputs_of.unwrap_or(name), headers).await? {
             return self.check_with_leader(leader, app, name, caller, headers).await;
         }

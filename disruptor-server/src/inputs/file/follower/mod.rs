@@ -53,13 +53,13 @@ pub(super) struct Follower {
     scanner: Scanner,
     known: AllKnown,
     /// Whether the input has never scanned, in this run or an earlier one.
-    is_first: bool,
+    has_never_scanned: bool,
     /// The files that no scan of this run has found yet.
     unseen: Vec<u64>,
     /// In a replicated pipeline, those of them that existed when this server took over.
     inherited: Vec<u64>,
-    stored: Instant,
-    /// Whether any position has advanced since the positions were last stored.
+    last_stored_at: Instant,
+    /// Whether the positions have unstored changes: one has advanced, or a file's error has changed.
     has_advanced: bool,
     /// Whether the positions must be stored at the end of this scan, because a file has an error.
     is_store_due: bool,
@@ -110,10 +110,10 @@ impl Follower {
             positions: Positions::new(directory, name, is_replicated.then_some(stream)),
             scanner: Scanner::default(),
             known: AllKnown::new(),
-            is_first: true,
+            has_never_scanned: true,
             unseen: Vec::new(),
             inherited: Vec::new(),
-            stored: Instant::now(),
+            last_stored_at: Instant::now(),
             has_advanced: false,
             is_store_due: false,
             tails: BTreeMap::new(),
@@ -135,7 +135,7 @@ impl Follower {
     /// Loads the stored positions, or begins with none if the input is new.
     fn load(&mut self) -> Result<(), String> {
         let stored = self.positions.load()?;
-        self.is_first = stored.is_none();
+        self.has_never_scanned = stored.is_none();
         self.known = stored.unwrap_or_else(AllKnown::new);
         // Fill in the fields that the program's first release didn't store.
         self.known.migrate();
@@ -218,8 +218,8 @@ impl Follower {
     /// Raises each file's count of published events to include those that were published after the positions
     /// were stored. Their ids in the stream tell where they come from.
     fn recover(&mut self, stream: &Stream) -> Result<(), ConsumeError> {
-        if self.is_first {
-            // An input that has never scanned has published nothing.
+        if self.has_never_scanned {
+            // The input can't have published anything yet.
             return Ok(());
         }
         let mut consumer = stream.consumer(Start::At(self.known.sequence));
@@ -250,7 +250,7 @@ impl Follower {
     /// with the number of files.
     fn has_store_interval_passed(&self) -> bool {
         let intervals = self.known.files.len().div_ceil(FILES_PER_STORE_INTERVAL).max(1);
-        self.stored.elapsed() >= STORE_INTERVAL * intervals as u32
+        self.last_stored_at.elapsed() >= STORE_INTERVAL * intervals as u32
     }
 
     /// Stores the positions, with the sequence from which `recover` must read the stream after a restart.
@@ -258,7 +258,7 @@ impl Follower {
         // The feed's sequence is 0 until it has published an event, hence the `max`.
         self.known.sequence = self.known.sequence.max(self.feed.next_sequence());
         self.positions.store(&self.known, &self.feed.progress)?;
-        self.stored = Instant::now();
+        self.last_stored_at = Instant::now();
         self.has_advanced = false;
         Ok(())
     }
@@ -267,12 +267,13 @@ impl Follower {
     /// are read: after a restart or a failover, the input must be able to recognize every file from which it
     /// may have published events.
     fn store_scanned(&mut self, scanned: &mut AllKnown) -> Result<(), Stop> {
+        // As in `store`, record the sequence from which `recover` must read the stream.
         scanned.sequence = scanned.sequence.max(self.feed.next_sequence());
         self.positions.store(scanned, &self.feed.progress)?;
         self.positions.wait_for_replicas(&self.feed.progress)?;
-        self.stored = Instant::now();
+        self.last_stored_at = Instant::now();
         self.has_advanced = false;
-        self.is_first = false;
+        self.has_never_scanned = false;
         Ok(())
     }
 
@@ -303,7 +304,7 @@ impl Follower {
         // doesn't do.
         let rules = Rules {
             selector: &self.selector,
-            is_first: self.is_first,
+            is_first: self.has_never_scanned,
             waits: !self.is_local,
             input: &self.input,
             inherited: &self.inherited,
@@ -316,7 +317,7 @@ impl Follower {
         // Store changes before any file is read, so that a restart recognizes every file that has published
         // events. Store the first scan even without changes, so that a restart knows that the input isn't
         // new.
-        if scan.matches.has_changed || self.is_first {
+        if scan.matches.has_changed || self.has_never_scanned {
             self.store_scanned(&mut scan.known)?;
         }
         let scanned = std::mem::take(&mut scan.known);
@@ -329,10 +330,10 @@ impl Follower {
         Ok(())
     }
 
-    /// Stores the positions at the end of a pass, if they have advanced and a store is due.
+    /// Stores the positions at the end of a pass, if they have unstored changes. That happens at once after a
+    /// file's error, and under `disruptor run` (`is_local`). Otherwise it happens once per store interval.
     fn store_if_due(&mut self) -> Result<(), Stop> {
         let has_new_file_error = self.is_store_due;
-        // `is_local` means `disruptor run`, which stores after every pass that has advanced.
         let is_urgent = has_new_file_error || self.is_local;
         self.is_store_due = false;
         if self.has_advanced && (is_urgent || self.has_store_interval_passed()) {
@@ -351,8 +352,11 @@ impl Follower {
         }
     }
 
-    /// Closes each file that was followed `before` the scan, if it is now gone, has moved to another inode,
-    /// or must be read from its start again. Warns of the files that were truncated.
+    /// Closes each followed file that is now gone, has moved to another inode, or must be read from its start
+    /// again. Warns of the files that were truncated.
+    ///
+    /// This compares `self.known`, which already has the result of `scan`, with the known files `before` the
+    /// scan. `before` doesn't change: it is `&mut` only because `AllKnown::get` requires that.
     fn close_changed_files(&mut self, before: &mut AllKnown, scan: &Scan) -> Result<(), Stop> {
         let existing_inodes = LazyCell::new(|| listed_inodes(scan));
         for at in 0..self.known.files.len() {
@@ -361,7 +365,7 @@ impl Follower {
             // A known file stands for its content, which may move to another inode, as when it is copied.
             let has_left_inode = is_gone || inode != earlier.id;
             if has_left_inode && existing_inodes.contains(&earlier.id) {
-                // The old inode is still there, but no longer has the content.
+                // The old inode is still there, but no longer has the content, so it was truncated.
                 self.warn_of_truncation(&earlier.name);
             }
             if is_gone {
