@@ -22,8 +22,8 @@ fn is_of_latest_generation(replica: &Standing, all: &[Standing]) -> bool {
     if replica.generation() == latest {
         return true;
     }
-    // A replica that has lost its checkpoint file has forgotten its generation. If the latest generation is
-    // the first one, the replica still counts, because there is no earlier one that it could belong to.
+    // A replica that has lost its checkpoint, and has no mark of a recovery, doesn't know its generation. If
+    // the latest is the first one, the replica still counts, because it can't belong to an earlier one.
     let has_forgotten_generation = replica.past == Past::Nothing;
     let is_first_generation = latest == Some(0);
     has_forgotten_generation && is_first_generation
@@ -70,26 +70,6 @@ pub(crate) fn best_survivor(all: &[Standing]) -> Option<&Standing> {
 pub(crate) fn longer_of_unknown_generation<'a>(all: &'a [Standing], best: &Standing) -> Option<&'a Standing> {
     let is_left_out = |it: &Standing| it.generation().is_none() && !is_of_latest_generation(it, all);
     all.iter().find(|it| is_left_out(it) && it.end > best.end)
-}
-
-/// Returns the generation of a history that must replace all earlier ones, also those of absent servers.
-///
-/// Normally this is one more than the latest generation that any of `all` knows. Recoveries on the two sides
-/// of a partition then begin the same generation, so that an operator gets to choose between them.
-///
-/// But a replica that loses its checkpoint forgets its generation, which may have been a later one. An absent
-/// server could come back with that later generation, and replace the new history. So if a replica with
-/// events has forgotten its generation, or no replica knows one, the clock gives the new generation.
-/// `unix_micros` exceeds any count of recoveries, and also the clock at any earlier recovery.
-pub(crate) fn next_generation(all: &[Standing], unix_micros: u64) -> u64 {
-    let Some(latest) = all.iter().filter_map(Standing::generation).max() else {
-        return unix_micros.max(1);
-    };
-    let has_forgotten = |it: &Standing| it.generation().is_none() && it.end > 0;
-    if all.iter().any(has_forgotten) {
-        return unix_micros.max(latest + 1);
-    }
-    latest + 1
 }
 
 #[cfg(test)]
@@ -140,21 +120,5 @@ mod tests {
         assert_eq!([choose(0, 10), choose(1, 10)], [(1, None); 2]);
         assert_eq!(choose(0, 50), (2, None));
         assert_eq!(choose(1, 50), (1, Some(2)));
-    }
-
-    #[test]
-    fn the_clock_gives_the_next_generation_only_if_a_generation_may_be_forgotten() {
-        let now = 1_000;
-        let intact =
-            |generation| Standing { history: Some(History::begin(1, generation)), ..Standing::default() };
-        let forgetful = || Standing { end: 10, ..Standing::default() };
-        let empty = Standing::default;
-        assert_eq!(next_generation(&[intact(2), intact(1), empty()], now), 3);
-        assert_eq!(next_generation(&[forgetful()], now), now);
-        assert_eq!(next_generation(&[empty()], now), now);
-        assert_eq!(next_generation(&[intact(2), forgetful()], now), now);
-        // A clock that is behind never lowers the generation.
-        assert_eq!(next_generation(&[intact(2_000), forgetful()], now), 2_001);
-        assert_eq!(next_generation(&[forgetful()], 0), 1);
     }
 }

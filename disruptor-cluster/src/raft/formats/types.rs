@@ -82,7 +82,7 @@ pub(crate) struct Member {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct History {
     pub(crate) cluster: u64,
-    /// Begins at 0, and grows whenever an operator makes one replica authoritative.
+    /// How often an operator has made one replica authoritative.
     pub(crate) generation: u64,
     /// Random, because two replicas can begin the same generation.
     pub(crate) fork: u64,

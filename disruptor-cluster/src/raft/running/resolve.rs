@@ -5,13 +5,12 @@
 //! with its history and its vote.
 
 use std::io;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use tokio::time::Instant;
 
 use super::node::Node;
 use super::replica::{Order, Replica};
-use crate::raft::decisions::recovery::next_generation;
 use crate::raft::formats::message::Standing;
 use crate::raft::formats::types::{History, Key};
 use crate::raft::storage::store::{Repair, Seed};
@@ -63,8 +62,8 @@ impl Replica {
 
     /// Orders this replica to reopen with a new history, which replaces the histories of this cluster.
     fn replace_histories(&self, cluster: u64, standings: &Standings, deadline: Option<Instant>) {
-        let generation = next_generation(&standings.all, unix_micros());
-        // The new history begins after every term that these replicas know.
+        // The new history must come after every generation and every term that these replicas know.
+        let generation = standings.latest_generation() + 1;
         let term = standings.latest_term();
         tracing::debug!(group = self.key.name, generation, "this replica becomes authoritative");
         // The order only starts the change: the replica reopens, and then begins the history as its only
@@ -74,34 +73,36 @@ impl Replica {
     }
 }
 
-/// Returns the time of day, in microseconds since 1970.
-fn unix_micros() -> u64 {
-    let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    since_epoch.as_micros() as u64
-}
-
 /// What a replica has, and what the other replicas that respond have.
 struct Standings {
-    /// The replica's own standing comes first.
-    all: Vec<Standing>,
+    own: Standing,
+    others: Vec<Standing>,
 }
 
 impl Standings {
     /// Asks the other nodes for the standings of their replicas, and adds this replica's own.
     async fn gather(replica: &Replica) -> Self {
-        let mut all = replica.survey().await;
-        all.insert(0, replica.standing());
-        Self { all }
+        let others = replica.survey().await;
+        Self { own: replica.standing(), others }
+    }
+
+    /// Returns all standings, with the replica's own first.
+    fn all(&self) -> impl Iterator<Item = &Standing> {
+        std::iter::once(&self.own).chain(&self.others)
     }
 
     /// Returns the cluster's id from the first replica that remembers it.
     fn cluster_id(&self) -> Option<u64> {
-        self.all.iter().find_map(Standing::lineage).map(|history| history.cluster)
+        self.all().find_map(Standing::lineage).map(|history| history.cluster)
+    }
+
+    fn latest_generation(&self) -> u64 {
+        self.all().filter_map(Standing::generation).max().unwrap_or(0)
     }
 
     /// Returns the highest term. A replica that has migrated from NATS also has an *epoch*, by which NATS
     /// replication numbers its leaders. Raft's terms continue after that epoch, so it counts too.
     fn latest_term(&self) -> u64 {
-        self.all.iter().map(|it| it.past.nats_epoch().max(it.vote.term)).max().unwrap_or(0)
+        self.all().map(|it| it.past.nats_epoch().max(it.vote.term)).max().unwrap_or(0)
     }
 }

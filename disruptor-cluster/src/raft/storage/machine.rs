@@ -29,6 +29,7 @@ use openraft::{RaftSnapshotBuilder, StoredMembership};
 use tokio::sync::watch;
 
 use super::file::write_file;
+use super::history_mark;
 use super::log::Log;
 use super::wal::closed;
 use crate::raft::formats::checkpoint::Checkpoint;
@@ -322,6 +323,10 @@ impl Shared {
         self.sync_stream(applied.next)?;
         let new = self.next_checkpoint(stored, applied);
         let (first_needed_record, _) = new.log;
+        if new.past != stored.past {
+            let raft = self.checkpoint_path.parent().expect("the checkpoint is in Raft's directory");
+            history_mark::write(raft, new.past)?;
+        }
         write_file(&self.checkpoint_path, &new)?;
         self.state().checkpointed = new.applied.last;
         *stored = new;

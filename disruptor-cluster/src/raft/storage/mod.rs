@@ -6,6 +6,7 @@
 //! | `identity` | tells the node's disk from a copy of it |
 //! | `wal`, `log` | a group's log: a journal, and the entries since the checkpoint in memory |
 //! | `machine` | applies entries to the stream, and stores checkpoints |
+//! | `history_mark` | keeps the history of a recovery, in case the checkpoint is damaged |
 //! | `catch_up` | reads the stream for a replica that is behind, and writes what that one has fetched |
 //! | `site` | where a replica's files are, whether or not they are open |
 //! | `salvage`, `damage` | reads what is intact in those files, and gives up what isn't |
@@ -15,6 +16,7 @@
 pub(super) mod catch_up;
 pub(super) mod damage;
 pub(super) mod file;
+mod history_mark;
 pub(super) mod identity;
 pub(super) mod log;
 pub(super) mod machine;

@@ -23,6 +23,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::file::read_file;
+use super::history_mark;
 use super::log::Log;
 use super::machine::{Machine, Shared, State};
 use super::salvage::SalvagedEnd;
@@ -112,10 +113,20 @@ impl Site {
             return self.open(Repair::Nothing, report);
         }
         let checkpoint = self.load_checkpoint(repair, replica_file.as_ref(), report)?;
+        self.update_history_mark(&checkpoint);
         // Rewrite a damaged `replica.json` only after the checkpoint is stored. The new file no longer shows
         // where the events come from, so the checkpoint must say that already.
         self.repair_replica_file(&mut |repair| report(Line::Repair(repair)))?;
         self.open_from(checkpoint, report)
+    }
+
+    /// Makes the mark of a recovery agree with the checkpoint. They differ after a crash, after a restart
+    /// with an empty stream, and if an earlier release has written the checkpoint.
+    fn update_history_mark(&self, checkpoint: &Checkpoint) {
+        // A replica on a full disk must still open, and the next opening tries again.
+        if let Err(error) = history_mark::write(&self.raft(), checkpoint.past) {
+            tracing::warn!(group = self.key.name, %error, "cannot mark the replica's history");
+        }
     }
 
     /// Returns the contents of `replica.json`, or `None` if the file is missing or damaged.
@@ -173,6 +184,9 @@ impl Site {
 
     /// Returns where the stream's events come from, judging by all files but the checkpoint.
     fn infer_past(&self, replica_file: Option<&NatsCheckpoint>) -> io::Result<Past> {
+        if let Some(history) = history_mark::read(&self.raft())? {
+            return Ok(Past::Raft(history));
+        }
         if let Some(file) = replica_file {
             // The file has a rank only if the replica has had a leader on NATS.
             return Ok(file.nats_rank().map_or(Past::Nothing, Past::Nats));

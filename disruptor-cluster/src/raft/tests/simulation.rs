@@ -476,7 +476,7 @@ fn a_recovery_continues_from_the_survivor_with_all_events_although_its_checkpoin
 }
 
 #[test]
-fn a_lost_server_does_not_undo_a_recovery_from_a_survivor_that_has_forgotten_earlier_recoveries() {
+fn a_lost_server_does_not_undo_a_recovery_from_a_survivor_with_damaged_checkpoints() {
     simulate(0..1, async |servers| {
         for _ in 0..2 {
             let lost = ["b", "c"].map(|name| (name, servers.crash(name)));
@@ -492,7 +492,7 @@ fn a_lost_server_does_not_undo_a_recovery_from_a_survivor_that_has_forgotten_ear
         let damaged = servers.crash("a");
         damaged.damage(LIST_CHECKPOINT);
         damaged.damage("orders/raft/checkpoint");
-        // The survivor has forgotten its terms too, so it may lead in one that has had a leader.
+        // The survivor has forgotten its terms, so it may lead in one that has had a leader.
         servers.is_split = true;
         servers.start("a", &PEERS, damaged);
         servers.rest(Duration::from_secs(2)).await;
