@@ -145,8 +145,11 @@ fn is_below(path: &Path, real_ancestor: &Path, allowed: &Path) -> bool {
         Ok(real_allowed) if path == allowed => real_allowed.starts_with(real_ancestor),
         // The usual case: no symlink may lead out of the allowed directory.
         Ok(real_allowed) => real_ancestor.starts_with(real_allowed),
-        // The allowed directory doesn't exist yet, so the existing ancestor lies above it.
-        Err(_) => allowed.starts_with(real_ancestor),
+        // The allowed directory doesn't exist yet, so it has the same existing ancestor as `path`.
+        Err(_) => {
+            let real_ancestor_of_allowed = allowed.ancestors().find_map(|part| part.canonicalize().ok());
+            real_ancestor_of_allowed.as_deref() == Some(real_ancestor)
+        }
     }
 }
 
@@ -171,6 +174,17 @@ mod tests {
     use std::os::unix::fs::symlink;
 
     use super::*;
+
+    #[test]
+    fn an_allowed_directory_below_a_link_need_not_exist_yet() {
+        let scratch = tempfile::tempdir().expect("a directory");
+        fs::create_dir(scratch.path().join("private")).expect("created");
+        symlink(scratch.path().join("private"), scratch.path().join("state")).expect("linked");
+        let allowed = scratch.path().join("state/out");
+        let permissions = Permissions { directories: vec![allowed.clone()], ..Permissions::default() };
+        assert!(permissions.allows_directory(&allowed.join("new")));
+        assert!(!permissions.allows_directory(&scratch.path().join("state/other")));
+    }
 
     #[test]
     fn link_to_a_parent_leads_out_of_the_allowed_directory() {
