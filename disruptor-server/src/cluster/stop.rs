@@ -155,8 +155,8 @@ impl Cluster {
             }
         }
         for (name, thread) in threads {
-            // A thread that panicked has already printed its message, and doesn't count as late.
-            let has_ended = thread.join().unwrap_or(true);
+            // A thread that panicked counts as late, because its replica may still have its vote.
+            let has_ended = thread.join().unwrap_or(false);
             if !has_ended {
                 unfinished.late.push(name);
             }
