@@ -191,8 +191,7 @@ impl<R> Callers<R> {
     /// block. This starts the timeouts of the block's calls.
     pub(crate) fn seal(&mut self) {
         let had_open_block = std::mem::take(&mut self.has_open_block);
-        if had_open_block
-            && let Some(Caller { target: Target::Singles(promise), .. }) = self.new_calls.back()
+        if had_open_block && let Some(Caller { target: Target::Singles(promise), .. }) = self.new_calls.back()
         {
             promise.seal();
         }

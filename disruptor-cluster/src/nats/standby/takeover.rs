@@ -51,7 +51,7 @@ pub(super) struct Takeover {
     /// The id of the term for which this node has last stood.
     bid: Option<u64>,
     pub(super) has_won: bool,
-    /// Whether the last attempt failed because too few replicas responded.
+    /// Whether the last attempt failed because too few replicas responded, or this one lacks events.
     pub(super) is_blocked: bool,
     /// Whether this node is the designated leader. That is the case if the previous leader has handed over to
     /// it, or if it was the leader before a restart.
