@@ -178,8 +178,8 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> FastPath<'a, S> {
             // `input.next` holds a parsed request that had to wait. Without one, get a request from the
             // input.
             if self.input.next.is_none() {
-                // No parsed request is waiting, so `logged` is about the newest request. If that is logged,
-                // it has passed all checks, and later calls with the same head may skip them.
+                // Each parsed request has started, so `logged` is about the last one. If that is logged, it
+                // has passed all checks, and later calls with the same head may skip them.
                 if self.logged.get() {
                     self.repeats.confirm();
                 }

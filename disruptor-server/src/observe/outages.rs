@@ -137,8 +137,7 @@ impl Detector {
             (name, problems.iter().map(|problem| problem.text.as_str()).collect::<Vec<_>>().join("; "))
         });
         let mut outages = self.judge(replicated, unopened.collect(), Instant::now());
-        // A server that has begun to leave the cluster, or has left, is out at once. The grace period is
-        // meant for handovers.
+        // Leaving the cluster counts as an outage at once, because the grace period is meant for handovers.
         if let Some(cluster) = cluster
             && cluster.has_left()
             && let Some(reason) = cluster.problem()

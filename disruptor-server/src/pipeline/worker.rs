@@ -323,7 +323,8 @@ impl Task for Worker {
         let handler = self.stage.handler.as_ref()?;
         if !self.has_state {
             // The handler had no state at its start, but might have some by now. To find out, the supervisor
-            // calls `save` for every batch. That is too often to write a crash marker, so use `attribute`.
+            // calls `save` for every batch. That is too often to write a crash marker, so use `attribute`,
+            // which writes none, instead of `perform`.
             return self.guard.attribute(Activity::Save, || handler.save());
         }
         let Ok(state) = self.guard.perform(Activity::Save, &self.stopper, || Ok(handler.save())) else {

@@ -134,7 +134,6 @@ impl Reading {
         limit: u64,
         outlet: Outlet,
     ) -> Self {
-        // `handle_tick` sends a heartbeat at every second tick while the reader is idle.
         let mut ticks = interval_at(Instant::now() + HEARTBEAT / 2, HEARTBEAT / 2);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let stops = app.stops();

@@ -72,7 +72,7 @@ impl Beginning {
         // reader resumes, `self.last` is the id of this very event, and might have the time already.
         let mut time = self.last.and_then(|last| last.time);
         if follows && time.is_none() {
-            // This lookup can read a whole segment. A reader that doesn't follow gets an id without a time.
+            // This lookup may have to read a whole segment.
             time = hosted.time_of(sequence);
         }
         LastEvent { sequence, time, instance: hosted.instance }

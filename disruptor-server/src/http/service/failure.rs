@@ -76,7 +76,7 @@ fn no_query(service: &ServiceHost, route: Route<'_>) -> ApiError {
     let known = service.backend.query_names();
     let (code, lack) = match route {
         Route::Query(Some(query)) => (Code::NotFound, format!("no query `{}`", query.escape_debug())),
-        // The request names no query, so it asks for the service's unnamed query.
+        // In the remaining arms, the request names no query, so it asks for the service's unnamed query.
         _ if known.is_empty() => (Code::NotService, "no queries".to_owned()),
         _ => (Code::NotService, "only named queries".to_owned()),
     };

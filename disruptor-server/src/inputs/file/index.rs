@@ -147,7 +147,7 @@ impl Missing {
             }
         }
         // A named entry is one that matches the input's path. Any other, such as a rotated file, might be a
-        // shorter copy of a missing file. `is_rotated_copy_of` recognises such a copy by its first block.
+        // shorter copy of a missing file. `is_rotated_copy_of` recognizes such a copy by its first block.
         if !entry.is_named()
             && let Some(same_first_block) = self.beginnings.get(&fingerprint.beginning())
         {

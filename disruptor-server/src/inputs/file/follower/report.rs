@@ -113,8 +113,8 @@ impl Follower {
     fn missing_newest_file(&self) -> Option<String> {
         // Older files may have been removed on purpose, so the warning ends once a newer file is found.
         let newest = self.known.files.last()?;
-        // `is_elsewhere` means that a leader that never had the file has stopped waiting for it. That flag is
-        // stored with the positions, so also check that this server hasn't found the file.
+        // `is_elsewhere` means that a leader that never had the file has stopped waiting for it. `inherited`
+        // has the files that this server still expects.
         let is_missing_here = newest.is_elsewhere && self.inherited.contains(&newest.number);
         if !is_missing_here {
             return None;

@@ -442,8 +442,8 @@ fn has_name_or_inode_of(entry: &Entry, known: &Known) -> bool {
 
 /// Whether the recorded length of a skipped file is its whole length, and not just that of its beginning.
 fn is_whole_length_known(skipped: &Known, entry: &Entry) -> io::Result<bool> {
-    // A skipped file that isn't a copy predates the input. If such a file is compressed, its fingerprint
-    // covers only the first `MAX_LEFT_OUT_BYTES`.
+    // A copy always has a full fingerprint. If any other skipped file is compressed, such as one that
+    // predates the input, its fingerprint covers only the first `MAX_LEFT_OUT_BYTES`.
     let is_large_archive = skipped.copy_of.is_none() && skipped.length() >= MAX_LEFT_OUT_BYTES;
     // Without a fingerprint, `length` may be just that of the *head*, the first bytes that the record has a
     // hash of. That is probably so if `entry.start()`, the entry's own head, has the same length.
