@@ -116,7 +116,7 @@ impl Inner {
         let mut list = Vec::with_capacity(self.seen.len() + 1);
         let own = self.node.identity();
         let state = if self.node.has_left() { State::Left } else { State::Alive };
-        // This node's own details and pipelines. The name has nothing to do with durable services.
+        // `services` has this node's own details and pipelines. It is unrelated to durable services.
         let services = self.node.services();
         list.push(Member {
             name: own.name.to_string(),

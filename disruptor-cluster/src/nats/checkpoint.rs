@@ -90,7 +90,6 @@ impl NatsCheckpoint {
 
     /// Accepts a new leader and its term, and forgets a divergence that this term resolves.
     pub(super) fn accept(&mut self, leader: Option<Leader>, term: Option<Term>) {
-        // This computes the replica's rank from the old term, so it must come first.
         self.keep_results_of_term();
         self.leader = leader;
         self.term = term;

@@ -277,7 +277,7 @@ impl Log {
         match response {
             Ok(info) => Ok(info),
             // Every error response from JetStream has the kind `Other`, including "stream not found". So the
-            // log may be lost. `provision_log` checks that, and only opens a log that still exists.
+            // log may be lost. `provision_log` opens the log if it exists, and otherwise creates it again.
             Err(error) if error.kind() == RequestErrorKind::Other => {
                 let stream = self.cluster.provision_log(&self.pipeline, self.id).await?;
                 Ok(stream.cached_info().clone())

@@ -101,8 +101,8 @@ impl Voters {
     fn sender_of(&self, ack: Ack, log: u64, now: Instant) -> Peer {
         match self.peers.get(&ack.node) {
             Some(known) if known.ack.instance == ack.instance => Peer { ack, heard: now, ..*known },
-            // The node is new, or has another replica than before. Appearing doesn't count as keeping up, so
-            // the replica's timeout runs from `self.since`, as if it had sent no ack.
+            // The node is new, or has another replica than before. Its timeout runs from `self.since` until
+            // `handle_ack` finds that it keeps up, which this very ack may show.
             _ => {
                 let appeared = Appearance { at: now, log };
                 Peer { ack, heard: now, appeared, kept_up: self.since, furthest: None }

@@ -402,8 +402,8 @@ impl Node {
             self.attempts.get_mut(&token).expect("it is there").step = step;
             self.continue_attempt(token);
         } else {
-            // The namesake is down, or is an earlier process at this node's own address. Either way, the name
-            // is free, but this node needs a higher generation than the namesake's.
+            // The namesake is an earlier process at this node's own address, or was declared down (it may
+            // then be this very process). The name is free, but this node needs a higher generation.
             self.enter(token, seed, Some(namesake.generation));
         }
     }

@@ -181,8 +181,8 @@ impl Leading<'_> {
     /// Makes the stream refuse events while too many voters have full disks, and accept them again
     /// afterwards. The consumers' acks are still replicated, so that retention can make room.
     ///
-    /// A disk is full if it has only its [reserve](crate::nats::room) left. This applies only under `quorum`,
-    /// with at least three voters.
+    /// A disk is full if it has only its [reserve](crate::nats::room) left. Events are refused only under
+    /// `quorum`, with at least three voters.
     pub(super) fn refuse_events_without_room(&mut self) {
         let voters = &self.term.voters;
         let is_leader_full = self.node.room.uses_reserve;

@@ -93,7 +93,7 @@ impl Leading<'_> {
         match record {
             // This record begins an epoch, whichever epoch its stamp names.
             Record::Leader(_) => !begins_own_epoch,
-            // This node has stepped down, if the record `counts`: that is, if it is valid.
+            // This node has stepped down, unless the record is invalid.
             Record::Handover { .. } => self.checkpoint.counts(record, stamp),
             _ => false,
         }

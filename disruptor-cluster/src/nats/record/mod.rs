@@ -140,7 +140,8 @@ impl Record {
             return Ok(postcard::from_bytes(trailing).map_or(record, Self::Extension));
         }
         if let Self::Events { first, lengths, bytes } = &mut record {
-            // `trailing` has the events' bytes, so the events' lengths must add up to its length.
+            // The events' sequences must not be negative or overflow. `trailing` has the events' bytes, so
+            // their lengths must add up to its length.
             let sequences_fit = *first >= 0 && first.checked_add(lengths.len() as Sequence + 1).is_some();
             let total_length = || lengths.iter().map(|length| *length as usize).sum::<usize>();
             if !sequences_fit || total_length() != trailing.len() {

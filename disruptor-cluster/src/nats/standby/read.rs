@@ -109,9 +109,9 @@ impl<'a> Standby<'a> {
         if !hears_leader {
             return Err(leaderless());
         }
-        // The NATS server that responded may be stalled, while the others accept the leader's records. The
-        // log is *intact* if it still has the records that this replica has read. That can't be checked now,
-        // so assume it only if this replica has just caught up from the leader.
+        // The NATS server that responded may be stalled, while the others accept the leader's records. So it
+        // is unknown whether the log still has the records that this replica has read. Assume that it does
+        // only if this replica has just caught up from the leader.
         Ok(LogEnd { last: self.copy.checkpoint.log, is_intact: has_just_joined })
     }
 

@@ -18,8 +18,8 @@ impl Node {
     /// copy may be outdated, and so may have forgotten votes or entries.
     ///
     /// The node loses its votes if the others have a leader. It keeps them if the others have no leader and
-    /// every voter vouches for its disk, as happens when all disks were moved at once. A voter vouches by
-    /// connecting to this node without having seen a later state of this node's disk.
+    /// every voter vouches for its disk, as happens when all disks were moved at once. A voter vouches if
+    /// it has had a connection with this node, and had seen no later state of this node's disk.
     pub(crate) async fn settle_doubt(self: Arc<Self>) {
         let Endpoint { identity, peers, .. } = &*self.endpoint;
         let disk = identity.id();

@@ -169,7 +169,7 @@ impl<'a> Search<'a> {
             },
             Step::Forget => {
                 // The replica must give up its log, because its history has been replaced, or has never
-                // begun. The command `SUPERSEDED` reopens the replica with an empty log and cancels this
+                // begun. The order `SUPERSEDED` reopens the replica with an empty log and cancels this
                 // task, so the search never continues.
                 replica.order(SUPERSEDED);
                 std::future::pending().await

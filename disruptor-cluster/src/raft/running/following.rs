@@ -84,8 +84,8 @@ impl Replica {
 
     /// Asks the leader for each change of its `View`, and stores the replies in `self.following`. The watch
     /// ends when the leader is gone or replaced, or this replica leads. Returns whether this replica was
-    /// following the leader until then. It wasn't if there is no `known_view`, or if the last reply came when
-    /// a successor was already known.
+    /// following the leader until then. That is false if the leader hasn't replied since the watch began or a
+    /// commit became overdue, or if its last reply came when a successor was already known.
     async fn watch_leader(&self, peer: &Peer, leader: &Standing) -> bool {
         let mut reports = self.report.subscribe();
         // This future keeps the end of the leader's events up to date in `self.following`. It is created
