@@ -181,8 +181,8 @@ impl Replication {
         if self.status.borrow().role == Role::Leader {
             return;
         }
-        // Send errors are harmless. Only `Promote` and `Resolve` can fill the queue, and both already ask the
-        // node to lead. If the thread has exited, the node can't lead.
+        // Send errors are harmless. A full queue already asks the node to lead or to stop, because `Scrub` is
+        // sent only to an empty queue. If the thread has exited, the node can't lead.
         let _ = self.commands.try_send(Command::Promote(limit));
     }
 

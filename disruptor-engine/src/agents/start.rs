@@ -78,8 +78,8 @@ struct InMemory {
 }
 
 impl InMemory {
-    /// Returns everything that one worker needs in order to run. A new worker has saved no `state`, and has
-    /// dead-lettered no message (`dead`).
+    /// Returns everything that one worker needs in order to run. A new worker has no saved `state`, and no
+    /// `dead` message, which is one that it has given up on but will see again.
     fn setup<M: MessageType>(
         &self,
         settings: &Arc<Settings<M>>,

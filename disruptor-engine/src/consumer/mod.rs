@@ -137,8 +137,7 @@ impl Consumer {
         // Sync any events whose publisher has let their sync wait, because this consumer may want them.
         core.hurry();
         Self {
-            // If commits wait for a replicating consumer, a batch may hold uncommitted events. Each event
-            // must then be checked against `limit`, and can't be taken straight from the batch.
+            // With a confirmer, a batch may hold uncommitted events, so each must be checked against `limit`.
             takes_batches: !core.has_confirmer(),
             core,
             next: 0,

@@ -352,8 +352,9 @@ impl Dispatcher {
             return;
         }
         if let Some(until) = old {
-            // `remove` takes no sequence, because it only lowers the count of events with this deadline. The
-            // event stays listed there until a later cleanup, which asks the closure for present deadlines.
+            // `remove` takes no sequence, because it only lowers the count of events with this deadline. Now
+            // and then it also cleans its list of these events, and asks the closure for their present
+            // deadlines.
             self.deadlines.remove(until, |sequence| deadline_of(&self.open, sequence));
         }
         if let Some(until) = new {

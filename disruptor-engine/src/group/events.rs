@@ -94,7 +94,7 @@ fn load_nearby(consumer: &mut Consumer, sequence: Sequence) -> Result<(), Consum
             break;
         }
     }
-    // This returns at once if the loop has reached the event. Otherwise it searches the journal.
+    // This returns at once if the loop has reached the event. Otherwise it searches for the event.
     load(consumer, sequence)
 }
 

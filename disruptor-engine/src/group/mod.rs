@@ -145,8 +145,8 @@ fn has_dead_letters(core: &StreamCore, name: &str) -> Result<bool, ConsumeError>
 /// Returns the group with this name, or `None` if there is none. A group that isn't in `loaded` yet is read
 /// from its files, and added.
 ///
-/// `new_end` is `None` for an ordinary load. Otherwise the stream has lost its events from that sequence on,
-/// and a group that is read from its files is rolled back to that sequence, in memory.
+/// `new_end` is `None` for an ordinary load. Otherwise the stream ends at that sequence, and may have lost
+/// later events. A group that is read from its files is then rolled back to that sequence, in memory.
 fn load(
     core: &Arc<StreamCore>,
     loaded: &mut LoadedGroups,

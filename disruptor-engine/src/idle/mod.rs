@@ -138,8 +138,9 @@ impl IdlePolicy {
         }
         admission.active += 1;
         admission.waking += 1;
-        // A stream that was idle for less than the timeout counts as getting events regularly. While many
-        // streams are active, it isn't made to go idle early as readily as the others (see `is_crowded`).
+        // A stream that was idle for less than the timeout counts as getting events regularly. It keeps its
+        // full timeout in a crowd of active streams, unless they exceed half of the limit or memory is
+        // scarce.
         let is_regular = idle_since.is_some_and(|since| since.elapsed() < self.0.timeout);
         Ok(Permit { policy: self.clone(), memory: memory.clone(), is_regular, is_waking: true })
     }

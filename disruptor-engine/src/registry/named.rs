@@ -193,8 +193,8 @@ impl Named {
         self.fence.guard(|| {
             let mut exceptions = lock(&self.exceptions);
             exceptions.sync(position)?;
-            // Store the sequence of the last exception with the position, so that damage to the file of
-            // exceptions can be detected. `witness` returns that sequence, and creates no witness file.
+            // `witness` returns the sequence of the last exception below the position. Store it with the
+            // position, so that damage to the file of exceptions can be detected.
             let last_outcome = exceptions.witness(position);
             drop(exceptions);
             files::point("position.store");

@@ -302,7 +302,7 @@ impl Stream {
             // consumers that are ahead of this stream's events, which would skip the new ones. If the
             // rollback can't be stored, it still holds in memory, and the consumers' next save stores it.
             let _ = self.core.adopt_history(self.next_sequence());
-            // Duplicate publishes are recognized by their ids, even after retention has removed the events. A
+            // Load the ids that must outlive their events (`Options::keep_ids`), to recognize duplicates. A
             // replica that never had those events finds their ids only in the former leader's notes.
             self.core.load_kept_ids();
         }

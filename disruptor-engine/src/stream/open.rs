@@ -109,9 +109,9 @@ fn load(options: Options, directory: PathBuf, tail: Tail) -> Result<Arc<StreamCo
     // only its timers.
     core.open_history()?;
     if !may_be_truncated(&core, committed, next) {
-        // Tell the timers now which events are committed: on a full disk there may be no next commit.
-        // Retention depends on this: while there are timers, it removes only events that the timer file
-        // covers, and that file covers only events that the timers know to be committed.
+        // Tell the timers now which events are committed, because on a full disk there may be no next commit.
+        // While there are timers, retention removes only events that the timer file covers. That file covers
+        // only events that the timers know to be committed.
         core.timers.commit(committed);
     }
     // Load and save the ids that must outlive their events, before retention can remove those events.

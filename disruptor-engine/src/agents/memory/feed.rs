@@ -155,7 +155,6 @@ impl<'a, M: MessageType, A: Agent<M>> Feed<'a, M, A> {
             Err(PollError::Failed { error, .. }) => return Err(error),
             Err(_) => return Ok(Found::Closed),
         };
-        // An agent that has had no state so far may have gained one in this batch.
         self.save_state_if_first();
         Ok(found)
     }
@@ -192,8 +191,8 @@ impl<'a, M: MessageType, A: Agent<M>> Feed<'a, M, A> {
         // Forget which messages this worker has claimed from the other workers. The claims matter only when a
         // message is delivered again, and those of a finished batch never are.
         self.place.route.settle();
-        // The `Resume` message needs no action. A paused agent is blocked in `wait_for_resume`, and reads no
-        // messages, so `Shared::resume` wakes it instead.
+        // `Resume` isn't published as a message. A paused agent is blocked in `wait_for_resume`, and reads no
+        // messages, so `Shared::resume` wakes it directly.
         match control {
             None | Some((_, Control::Resume)) => None,
             Some((sequence, Control::Pause)) => {

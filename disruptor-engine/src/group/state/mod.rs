@@ -141,8 +141,8 @@ impl GroupState {
         // Seal the run that was loaded from the files. Only a group that a `Mirror` has copied here still
         // needs that, because any other group was sealed when its stream began to lead.
         self.seal_mirrored();
-        // Move the stored open events into the dispatcher, except those that retention has removed. Both
-        // steps do nothing once the group is fully loaded.
+        // Move the stored open events into the dispatcher, except those that retention has removed. Like the
+        // sealing, this does nothing once the group is fully loaded.
         self.skipping_missing(Self::load_open_events)?;
 
         let has_expired = self.dispatcher.expire(self.now());
