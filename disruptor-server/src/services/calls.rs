@@ -279,8 +279,8 @@ impl<D: Declaration> Calls for TypedCalls<D> {
         }
         let start = self.inputs.len();
         if self.connection.is_retry(number) {
-            // `try_send` ignores a retry's input, so add nothing to `inputs`. The body is only compared with
-            // the logged one.
+            // The service already has the call, and `try_send` ignores a retry's input. So add nothing to
+            // `inputs`. The body is only compared with the logged one.
             self.expect_input(number, body);
         } else {
             self.append_input(body)?;

@@ -235,8 +235,7 @@ impl<D: Declaration> Builder<D> {
         ports: &'scope Arc<Ports>,
     ) -> Result<(), String> {
         let config = &self.config;
-        // The new thread gets the side run, and not the other runs. Joining a run clones the handlers, and
-        // they stay on the current thread.
+        // The other runs must be joined here, because joining clones the handlers, which stay on this thread.
         let thread = thread::Builder::new().name(format!("{}/side-run", D::NAME));
         match thread.spawn_scoped(scope, move || handle_until_end(config, reader, uplink, ports)) {
             Ok(side_thread) => self.join_runs(offer, &|| !side_thread.is_finished()),

@@ -571,9 +571,9 @@ fn has_other_workers(snapshot: &Snapshot, stage: &Stage, info: &StageInfo) -> bo
     count_states(snapshot, stage) != info.workers || is_resharded_since
 }
 
-/// Checks a stage for which the chosen snapshot has no state. Such a stage starts empty, which is right only
-/// if it began at the snapshot or later. `change` describes how the build's workers differ from the stored
-/// stage's, if they do.
+/// Fails unless a stage can start from a snapshot that has no state for it. Such a stage starts empty, which
+/// is right only if it began at the snapshot or later. `change` describes how the build's workers differ from
+/// the stored stage's, if they do.
 fn check_start_without_states(
     stage: &Stage,
     info: &StageInfo,

@@ -211,7 +211,8 @@ impl<D: Declaration> Inner<D> {
         self.sent_on_connection -= 1;
         let was_full = self.unanswered.len() >= max_calls;
         if was_full {
-            // Wake a sender that waits for room. Its retry needs the session's lock, so it follows the pop.
+            // Wake a sender that waits for room. It needs the session's lock, so it can't retry before the
+            // call is removed below.
             shared.gate.changed.notify(usize::MAX);
         }
         self.unanswered.pop_front();

@@ -42,7 +42,8 @@ pub(crate) struct CrashGuard {
     backlog_end: Sequence,
     /// How many events and activities the stage has begun after a crash, apart from the crash's retry.
     begun_tasks: Cell<u32>,
-    /// The sequence of the stage's last crash. `None` once the stage retries that sequence, or has passed it.
+    /// The sequence of the stage's last crash. `None` if that crash was cleared before this guard was made,
+    /// or once the stage retries that sequence.
     crashed_at: Cell<Option<Sequence>>,
 }
 

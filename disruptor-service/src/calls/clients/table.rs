@@ -395,7 +395,7 @@ impl<R> Clients<R> {
         }
         for (last_call, id) in self.others_by_last_call() {
             let has_expired = now.saturating_sub(last_call.time) >= CLIENT_TIMEOUT_NANOS;
-            // Go on to well below the limits, so that the costly sort of the clients isn't needed again soon.
+            // Go down to 90% of the limits, so that the costly sort of the clients isn't needed again soon.
             if !has_expired && !self.is_nearly_full() {
                 break;
             }

@@ -359,8 +359,8 @@ fn publish_with_hash<'a>(
     previous_time: &mut SystemTime,
     call: impl Iterator<Item = Message<'a>> + Clone,
 ) -> Result<Receipt, PublishError> {
-    // The log takes consecutive events for one request if they have the same time, and ids such as `a` and
-    // `a/1`. Two separate calls can have such ids, so give each call another time than the previous call.
+    // The log reads consecutive events as one batch if they have the same time, and ids such as `a` and
+    // `a/1`. Two separate calls can have such ids, so give each call a different time from the previous one.
     let time = now_other_than(*previous_time);
     let hashed_call = call.clone().map(|event| {
         // Set the id on the event itself. Publishing with an `IdempotencyKey` would overwrite `version`,

@@ -134,9 +134,9 @@ impl<R> Gate<R> {
         inner.publish_own(calls)
     }
 
-    /// Writes entries of channels. Either all of them are messages from another service, or none is. The
-    /// others concern a channel's progress, such as how many messages its receiver has committed. Fails
-    /// with `Busy` while a backup keeps the entries of channels out of the log.
+    /// Writes entries of channels. Either all of them are messages from another service, or none is. An entry
+    /// that isn't a message records a channel's progress, such as how many messages its receiver has
+    /// committed. Fails with `Busy` while a backup keeps the entries of channels out of the log.
     ///
     /// Unlike clients' calls, these entries are accepted while a channel is full, because services that send
     /// to each other could otherwise deadlock.
