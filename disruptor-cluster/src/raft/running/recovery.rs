@@ -107,8 +107,9 @@ fn check_choice(key: &Key, all: &[Standing], best: &Standing) -> io::Result<()> 
     if is_migrating(all) && all.iter().any(|it| it.may_exceed_on_nats(best)) {
         return Err(undecidable(key));
     }
-    // A replica that has lost its checkpoint doesn't know its generation. If it has more events than `best`,
-    // those may have been acknowledged, or replaced by an earlier recovery. Only the operator can tell.
+    // A replica that has lost its checkpoint, and has no mark of a recovery, doesn't know its generation. If
+    // it has more events than `best`, those may have been acknowledged, or replaced by an earlier recovery.
+    // Only the operator can tell.
     let Some(longer) = longer_of_unknown_generation(all, best) else { return Ok(()) };
     Err(io::Error::other(format!(
         "{key} ends at {} on `{}`, and at {} on `{}`, whose replica doesn't know which history it belongs \
@@ -323,8 +324,8 @@ impl Node {
         holders.push(self.endpoint.settings.node.clone());
         // Also wait for each survivor that may be a member of the group, even if it has refused the request.
         // A survivor refuses while it has no `Site` for the group, but its replica can still open later. The
-        // replica may not have started yet, as after a disk error. If it is lost, the member opens an empty
-        // one once the list of pipelines has a leader.
+        // replica may not have started yet, as after a disk error. Even a member that has lost its replica
+        // opens an empty one, once the list of pipelines has a leader.
         holders.extend(survivors.iter().filter(|name| self.may_have_replica(&site.key, name)).cloned());
         Ok(holders)
     }
@@ -360,7 +361,7 @@ impl Node {
         }
         let all = self.open_all_replicas(site, survivors).await?;
         // Once their damaged replicas are open too, the survivors may have elected a leader. That leader
-        // serves, or `open_all_replicas` would have failed.
+        // serves or is about to. Otherwise `open_all_replicas` would have failed.
         if is_led(&all) {
             return Ok(None);
         }
@@ -430,7 +431,7 @@ impl Node {
 
     /// Adds to the plan `all` open replicas of a group that has no serving leader, and marks the best one.
     async fn plan_group(&self, key: &Key, mut all: Vec<Standing>, plan: &mut RecoveryPlan) -> io::Result<()> {
-        // If `all` has a leader, it is one that can't serve. Such a leader would have to give up its log
+        // If `is_led(&all)` holds, the leader can't serve. Such a leader would have to give up its log
         // before it is replaced, so choose the best replica as if that log were gone already.
         disregard_leaders_log(&mut all);
         self.check_lost(key, &plan.lost).await?;
@@ -440,8 +441,9 @@ impl Node {
             return Ok(());
         };
         // Skip `check_choice` in a migration from NATS, while the cluster has no id. Its errors tell the
-        // operator to run `cluster resolve`, which needs that id. The cluster gets its id only when the list
-        // of pipelines is recovered, and a failed plan would keep that recovery from running.
+        // operator to run `cluster resolve` for the pipeline, which needs that id. The cluster gets its id
+        // only when the list of pipelines is recovered, and a failed plan would keep that recovery from
+        // running.
         let must_recover_list_first = self.cluster_id().is_none() && is_migrating(&all);
         if !must_recover_list_first {
             check_choice(key, &all, best)?;

@@ -41,8 +41,8 @@ impl Replica {
     /// Begins a new history for the list of pipelines. The cluster's id comes from a replica that remembers
     /// it, or else from the list's contents. If neither has it, a new id is drawn.
     async fn resolve_list(&self, node: &Node, deadline: Option<Instant>) -> io::Result<()> {
-        // `lineage` is this replica's history, which includes the cluster's id. It is `None` if the replica
-        // has lost its checkpoint. Otherwise the list needn't be read, because `standings` will have the id.
+        // `lineage` is this replica's history, which includes the cluster's id. The replica can forget it by
+        // losing its checkpoint. If it is known, the list needn't be read: `standings` will have the id.
         let has_forgotten_id = self.standing().lineage().is_none();
         let listed_id = if has_forgotten_id { node.listed_cluster().await? } else { None };
         let standings = Standings::gather(self).await;

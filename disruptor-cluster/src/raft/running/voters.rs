@@ -60,8 +60,8 @@ impl Replica {
                 return;
             }
             // In a pipeline's group, a replica gets a vote only if its server is a voter of the list.
-            // While the list's voters are changing, `list_members` is `None`, and no learner of a pipeline
-            // gets a vote.
+            // While the list's voters are changing, `list_members` is `None`. So the list completes a change
+            // before a pipeline follows it.
             let list_members = settled_list_members(&node);
             let role = self.group_role(list_members.as_ref());
 

@@ -110,7 +110,7 @@ impl Shared {
         &self,
         Consumers { names, progress, states }: Consumers,
     ) -> io::Result<()> {
-        // Remove every group and note that the leader lacks. As a former leader, this replica might have
+        // Remove the groups and notes that the leader lacks. As a former leader, this replica might have
         // created some that were never replicated.
         self.keep_only(&names)?;
         // Remove any other consumer that the leader lacks only if it was replicated to this replica.

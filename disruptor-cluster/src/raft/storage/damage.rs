@@ -47,7 +47,7 @@ impl Site {
     /// Drops the damaged part of the replica, as the last resort. Returns what was done, as the rest of a log
     /// message after "this replica".
     ///
-    /// `is_recovery` says that an operator is recovering the cluster, and has thereby allowed the loss.
+    /// `is_recovery` says that an operator has allowed the loss, by a recovery or by `cluster resolve`.
     pub(crate) fn give_up(&self, diagnosis: &Diagnosis, is_recovery: bool) -> io::Result<String> {
         let checkpoint = &diagnosis.checkpoint;
         match &diagnosis.part {

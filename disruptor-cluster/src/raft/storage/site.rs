@@ -6,7 +6,7 @@
 //! | in the stream's directory | content |
 //! |---|---|
 //! | `raft/checkpoint` | a [`Checkpoint`] |
-//! | `raft/history-…` | empty; its name repeats the checkpoint's history, if a recovery has begun that |
+//! | `raft/history-…` | empty; it names the history of the events, if a recovery has begun that history |
 //! | `raft/log-ID/` | the log of the replica with this id |
 //! | `raft/next/` | an empty replica that is about to replace this one |
 //! | `raft/partial` | empty; it exists from the beginning of a catch-up to its end |

@@ -120,8 +120,8 @@ impl Site {
         self.open_from(checkpoint, report)
     }
 
-    /// Makes the mark of a recovery agree with the checkpoint. They differ after a crash, after a restart
-    /// with an empty stream, and if an earlier release has written the checkpoint.
+    /// Makes the mark of a recovery agree with the checkpoint. They can differ after a crash, after a restart
+    /// with an empty stream, or if an earlier release has written the checkpoint.
     fn update_history_mark(&self, checkpoint: &Checkpoint) {
         // A replica on a full disk must still open, and the next opening tries again.
         if let Err(error) = history_mark::write(&self.raft(), checkpoint.past) {
@@ -556,8 +556,8 @@ impl Store {
         Ok(())
     }
 
-    /// Closes the files, after openraft has stopped. Before that, it calls `release`, which must make the
-    /// application stop using the stream.
+    /// Calls `release`, which must make the application stop using the stream, and then closes the files.
+    /// openraft must have stopped already.
     pub(crate) fn close(self, release: impl FnOnce()) {
         let Self { stream, machine, .. } = self;
         // Let the stream close without waiting for Raft to commit its remaining events.
@@ -565,7 +565,7 @@ impl Store {
         let has_uncommitted_events = stream.next_sequence() > stream.committed();
         if has_uncommitted_events {
             // These events will never be committed here. Close the stream for all its handles before
-            // `release`, so that the application stops waiting for them. Otherwise the stream closes below.
+            // `release`, so that the application stops waiting for them.
             stream.clone().close();
         }
         release();
