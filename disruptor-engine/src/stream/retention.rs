@@ -130,7 +130,6 @@ impl StreamCore {
         }
         let first = self.signal.committed();
         assert!(holds.back().is_none_or(|last| last.first <= first), "the oldest hold keeps the most");
-        // The slack lets the following requests return above, without a hold of their own.
         holds.push_back(Hold { first, until: until + HOLD_SLACK });
         drop(holds);
         self.update_retention();
@@ -265,8 +264,8 @@ impl StreamCore {
             // Hide all events below the proposal. As a standby, this replica may have shown some of them.
             state.first = state.proposed;
             // An open proposal is decided only once its note is replicated. The note needn't be saved again,
-            // because a new leader replicates all its notes. `announce` only counts one more save, and
-            // returns the total. `confirm_retention` decides the proposal once that many are replicated.
+            // because a new leader replicates all its notes. `announce` counts one more save all the same,
+            // and returns the total. `confirm_retention` decides the proposal once that many are replicated.
             let has_open_proposal = state.proposed > state.decided;
             state.saves_needed = if has_open_proposal { self.notes.announce() } else { 0 };
         }

@@ -216,7 +216,7 @@ impl<T: Task> Supervisor<T> {
     }
 
     /// Checks whether a task that seemed stateless has a state by now, and if so saves its first snapshot. A
-    /// task can seem stateless because `Task::save` returns `None` while the state is empty.
+    /// task can seem stateless because `Task::save` may return `None` while the state is empty.
     ///
     /// Unlike other snapshots, the first one is saved before the position is stored. Otherwise a crash in
     /// between would make the task appear stateless after the restart.

@@ -141,7 +141,7 @@ impl Cluster {
     /// Replaces the NATS backend by a new Raft node, and reopens the replicas of these pipelines on it.
     fn switch_to_raft(self: &Arc<Self>, raft: RaftSettings, names: &[String]) -> Result<(), Refusal> {
         let backend = Backend::start(raft)?;
-        // Halt all replicas first, because none must run on NATS once one runs on Raft. If a step below
+        // Halt all replicas first, because none may run on NATS once one runs on Raft. If a step below
         // fails, the next round of `reconcile` reopens the halted replicas.
         self.halt_together(names)?;
         let nats = std::mem::replace(&mut *lock(&self.backend), backend);

@@ -242,7 +242,7 @@ async fn respond(app: Shared, name: &str, request: Request, export: Export) -> R
     confirm_lead(&app, owner).await?;
     let history = history(&app, owner)?;
     let hosted = find(&app, name)?;
-    // `runs_stages` is false only for a service's outputs, until a new leader has started their stages.
+    // On a leader, `runs_stages` is false only for a service's outputs whose stages it hasn't started yet.
     if !hosted.pipeline.runs_stages() {
         return Err(ApiError::later(format!("the service `{owner}` is still taking over its outputs")));
     }

@@ -26,9 +26,9 @@ pub(super) fn find(app: &App, name: &str) -> Result<Arc<Hosted>, ApiError> {
 
 /// Returns the error that says why no pipeline with this name is open.
 fn explain_absence(app: &App, name: &str) -> ApiError {
-    // Ask `may_have` first, although its result is used last. It is true only until this server has a
-    // replica, and `is_replicated` is true from then on. In the other order, the replica could appear between
-    // the two questions. Both results would then be false, and an existing pipeline would get a 404.
+    // Ask `may_have` first, although its result is used last. When this server gets a replica,
+    // `is_replicated` turns true, and `may_have` can turn false. In the other order, the replica could appear
+    // between the two questions. Both results could then be false, and an existing pipeline would get a 404.
     let cluster_may_have_it = app.cluster.as_ref().is_some_and(|cluster| cluster.may_have(name));
     // The pipeline exists, but has failed to open.
     if let Some(mut problems) = app.pipelines.failure(name) {

@@ -92,7 +92,7 @@ fn is_same_origin(recorded: &[u8], current: &str) -> bool {
     let Some((recorded_id, recorded_aside)) = recorded.split_once(' ') else { return false };
     let Some((current_id, current_aside)) = current.split_once(' ') else { return false };
     // The names of moved-aside directories sort by their time, so only a greater name shows a new move. A
-    // smaller or empty name means that an operator has deleted the recorded directory, which is harmless.
+    // smaller name means that an operator has deleted the recorded directory, which is harmless.
     let was_moved_aside_since = current_aside > recorded_aside;
     current_id == recorded_id && !was_moved_aside_since
 }

@@ -114,7 +114,7 @@ impl StageProgress {
             }
         }
         // The states come after the positions, because `save_state` ignores a state that is ahead of its
-        // position. The list also has the outputs' notes, whose names aren't in `stages`.
+        // position. They aren't filtered by `stages`, because they include the outputs' notes.
         for (consumer, next, bytes) in changed(&states, &self.states) {
             mirror.save_state(&SavedState { consumer, next, bytes })?;
         }
