@@ -34,8 +34,8 @@ pub(super) struct Attempt {
 
 impl Attempt {
     /// Whether a standby whose build didn't fit the stored data should start another run, because the build
-    /// might fit now. That is so if the manifest or a snapshot has changed since this attempt began, or if
-    /// the standby has become the leader.
+    /// might fit now. It should if this attempt failed on the settings or a snapshot, and if something has
+    /// changed since it began: the manifest, a snapshot, or whether this replica leads.
     fn should_recheck_build<D: Declaration>(
         &self,
         shared: &Shared<D>,

@@ -457,8 +457,7 @@ impl<D: Declaration> Feeder<D> {
         if !self.wait_until(|| processed_by_main_run() > current_entry) {
             return None;
         }
-        // A new recovery may have set the gate back since the wait. The current entry was processed even so,
-        // and the result is therefore at least 1.
+        // The wait has shown that the current entry is processed, so it counts whatever the gate says now.
         Some((processed_by_main_run() - current_entry).max(1) as usize)
     }
 

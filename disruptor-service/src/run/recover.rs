@@ -79,7 +79,6 @@ pub(super) fn start<D: Declaration>(
 
     // Read the stored data.
     let store = Store::open(log)?;
-    // This position keeps retention from removing the last output, which a recovery needs.
     let outputs_hold = hold_outputs(outputs)?;
     let (recovery, loaded) = Recovery::plan(shared, streams, decisions)?;
     let tail = recovery.read_outputs_to_compare()?;

@@ -131,8 +131,8 @@ impl<D: Declaration> Builder<D> {
         let mut updated = stored.clone();
         // `admit` needs a function from a part's name to its key in the history. Here, the key is the name.
         let key_of_part = str::to_owned;
-        // `admit` adds this build's types, and fails if they can't read an earlier type's data. A build may
-        // also go back to an earlier type. A test has no stored data to try, so only the schemas decide that.
+        // `admit` adds this build's types, and fails if they can't read an earlier type's data. A test has no
+        // stored data to try, so a rollback to an earlier type is judged by the schemas alone.
         updated.admit(&self.config.contract, key_of_part, Rollback::JudgedByTypes)?;
         if updated == stored {
             return Ok(());

@@ -154,7 +154,7 @@ impl<S: State> Stateful<S> {
         port.busy_nanos.set(port.busy_nanos.get().saturating_add(batch_nanos));
         // This also runs the queries that were queued during the batch.
         port.desk.park(state, sequence);
-        // If clones of the state share data, a call that changes the live state changes the initial state
+        // If clones of the state share data, a call that changes the live state may change the initial state
         // too. So look for that change after calls.
         let was_last_slot_a_call = self.context.header.is_call();
         if was_last_slot_a_call {
@@ -226,11 +226,12 @@ impl<S: State> Stateful<S> {
     }
 
     /// Sets the time that this worker's handlers see for the current entry. That time never goes back.
-    /// `own_call_due` is `Some` if the entry is a call that this worker has scheduled.
+    /// If the entry is a call that this worker has scheduled, the time is at least `own_call_due`, the call's
+    /// due time.
     #[inline]
     fn advance_time(&mut self, entry_time: u64, own_call_due: Option<u64>) {
-        // The time stops just before the next scheduled call is due, so that the worker sees that call before
-        // any later time. `clock` is the latest time that was recorded for this worker.
+        // The time stops just before this worker's next scheduled call is due, so that it sees that call
+        // before any later time. `clock` is the latest time that was recorded for this worker.
         let mut time = self.reachable_time(entry_time).max(self.context.timers.clock);
         if let Some(due) = own_call_due {
             time = time.max(due);
@@ -349,8 +350,8 @@ impl<S: State> Stateful<S> {
     fn stop_at_unstorable(&self, kind: FailureKind, reason: String) -> BoxError {
         let header = &self.context.header;
         let is_clients_call = kind == FailureKind::Input && header.has(Header::FROM_CLIENT);
-        // With `is_refusal`, the leader skips the client's call by itself, and needs no operator. A call
-        // without `STRICT` must not be skipped like that: an earlier release has already answered it, without
+        // With `is_refusal`, the leader may skip the client's call without an operator. A call that lacks
+        // `STRICT` must not be skipped like that: an earlier release has already answered it, without
         // checking that its outputs can be decoded.
         let is_refusal = is_clients_call && header.has(Header::STRICT);
         stop(&self.ports, Failure { is_refusal, ..self.failure(kind, reason) })

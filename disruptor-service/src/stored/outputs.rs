@@ -177,7 +177,7 @@ fn wait_until_committed(stream: &Stream) -> Result<(), Failure> {
     }
 }
 
-/// Returns the cause of the last committed output, searching the output stream back to its event `first`.
+/// Returns the cause of the last committed output at or after `first`, a sequence of the output stream.
 fn last_output_since(stream: &Stream, first: Sequence) -> Result<Option<Cause>, Failure> {
     // The stream may end with other events, such as the control messages of agents. So search backwards, in
     // ever larger steps.

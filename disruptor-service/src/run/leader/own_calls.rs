@@ -231,8 +231,6 @@ impl OwnCalls {
         asked: Asked,
     ) -> Option<Vec<OwnCall>> {
         let ports = &leading.handle.ports;
-        // A call is *void* if it was logged, but an earlier call of its batch had cancelled it or set an
-        // earlier timer. Batches shrink after that has happened.
         let void_calls = ports.void_calls.get();
         let max_calls = self.next_batch_size(void_calls).min(MAX_DUE_CALLS).min(leading.log.ring_size());
         let calls = ports.take_due_calls(asked.until, asked.end, max_calls)?;

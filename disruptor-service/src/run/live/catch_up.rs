@@ -79,7 +79,7 @@ impl<D: Declaration> Run<D> {
         // Mark the effects that this build has and the leader's doesn't. On a standby, such an effect passes
         // over its calls instead of waiting for the leader.
         effects::compare(&self.log, ports, &watch.planned);
-        // Check for new decisions of the operator, such as a skip, and adopt the leader's manifest.
+        // Check for new decisions, such as a skip, and adopt the leader's manifest.
         watch.follow(&self.log, ports, self.log.committed())?;
         Ok(())
     }

@@ -653,7 +653,7 @@ impl Comparison<'_> {
                 && let Some((added, _)) = first_added
             {
                 // Removing a field is allowed. But a build that also adds one may have renamed the field.
-                // `is_previous` says that both changes are from one build: none lies between old and new.
+                // With `is_previous`, no other type lies between the two, so one build has made both changes.
                 self.refuse(
                     &path,
                     format!("is gone and `{added}` is new; if it was renamed, its value would be lost"),
