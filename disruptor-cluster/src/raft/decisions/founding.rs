@@ -107,6 +107,19 @@ fn needed_responses(best: &Standing, census: Census) -> usize {
     }
 }
 
+/// Returns the generation with which a pipeline's group is founded, which is usually 0.
+///
+/// A group that a recovery has begun, as during a migration, has no founding in the list. So it is founded if
+/// all its replicas lose their logs. That history must replace the one of the recovery, which a lost server
+/// may still have.
+pub(crate) fn founding_generation(own: &Standing, others: &[Standing]) -> u64 {
+    let latest = others.iter().chain([own]).filter_map(Standing::generation).max();
+    match latest {
+        None | Some(0) => 0,
+        Some(recovered) => recovered + 1,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

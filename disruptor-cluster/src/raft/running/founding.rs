@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use super::node::Node;
 use super::replica::{Order, Replica};
-use crate::raft::decisions::founding::{Census, PATIENCE, Step, decide};
+use crate::raft::decisions::founding::{Census, PATIENCE, Step, decide, founding_generation};
 use crate::raft::formats::edit::Founding;
 use crate::raft::formats::message::{Past, Standing};
 use crate::raft::formats::types::{History, Key, Member, ReplicaId};
@@ -135,7 +135,7 @@ impl Replica {
         let majority = list_voters / 2 + 1;
         let census = self.census(list_voters, majority, waited);
         let Some(voters) = self.choose_founders(own, others, census)? else { return Ok(()) };
-        let generation = 0;
+        let generation = founding_generation(own, others);
         let history = History::begin(node.cluster_id().ok_or_else(lost)?, generation);
         // Only a group's first founding counts, so the list may return one that another node has recorded.
         let founding = node.record_founding(&self.key, Founding { history, voters }).await?;

@@ -34,6 +34,14 @@ fn parse(name: &str) -> Option<History> {
 
 /// Returns the names of the marks in Raft's directory, including any that a crash has left unfinished.
 fn list(raft: &Path) -> io::Result<Vec<String>> {
+    match try_list(raft) {
+        // A damaged directory must not keep the replica from opening, or from taking part in a recovery.
+        Err(error) if error.kind() == ErrorKind::NotFound || is_broken_file(&error) => Ok(Vec::new()),
+        listed => listed,
+    }
+}
+
+fn try_list(raft: &Path) -> io::Result<Vec<String>> {
     let mut names = Vec::new();
     for entry in fs::read_dir(raft)? {
         let name = entry?.file_name().to_string_lossy().into_owned();
@@ -46,10 +54,7 @@ fn list(raft: &Path) -> io::Result<Vec<String>> {
 
 /// Returns the history that is marked in Raft's directory, if there is one.
 pub(super) fn read(raft: &Path) -> io::Result<Option<History>> {
-    let names = match list(raft) {
-        Err(error) if error.kind() == ErrorKind::NotFound || is_broken_file(&error) => return Ok(None),
-        listed => listed?,
-    };
+    let names = list(raft)?;
     // A crash in `write` can leave the previous mark beside the new one.
     Ok(names.iter().filter_map(|name| parse(name)).max_by_key(|history| history.generation))
 }

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use disruptor_engine::lock;
 
-use super::servers::{Image, Model, Servers};
-use super::simulation::{PEERS, simulate};
+use super::servers::{Image, Model, Servers, key};
+use super::simulation::{LIST_CHECKPOINT, PEERS, simulate};
 
 const REPLICA_FILE: &str = "orders/replica.json";
 const ACKNOWLEDGED: [&str; 2] = ["under the first leader", "under the second leader"];
@@ -149,5 +149,37 @@ fn a_recovery_during_a_migration_lets_an_operator_choose_if_a_survivor_has_lost_
         assert_eq!(servers.events("a"), ACKNOWLEDGED);
         let empty = servers.empty_disk();
         servers.start("c", &PEERS, empty);
+    });
+}
+
+#[test]
+fn a_lost_server_does_not_replace_a_group_that_is_founded_after_a_recovery_during_a_migration() {
+    simulate(0..1, async |servers| {
+        let Disks { leader, standby, .. } = disks_from_nats(servers).await;
+        servers.start("a", &PEERS, leader);
+        servers.start("b", &PEERS, standby);
+        servers.rest(FOUNDING_TIME).await;
+        servers.running["a"].node.recover(None).await.expect("recovered without `c`");
+        servers.rest(FOUNDING_TIME).await;
+
+        let comeback = servers.crash("b");
+        let damaged = servers.crash("a");
+        damaged.damage(LIST_CHECKPOINT);
+        damaged.damage("orders/raft/checkpoint");
+        // The survivor has forgotten its terms, so it may lead in one that has had a leader.
+        servers.is_split = true;
+        servers.start("a", &PEERS, damaged);
+        servers.rest(FOUNDING_TIME).await;
+        servers.running["a"].node.recover(None).await.expect("recovered without `b` and `c`");
+        servers.work(FOUNDING_TIME).await;
+        let history =
+            |servers: &Servers| servers.running["a"].node.replica(&key()).expect("it is open").history();
+        let recovered = history(servers);
+
+        servers.start("b", &PEERS, comeback);
+        let empty = servers.empty_disk();
+        servers.start("c", &PEERS, empty);
+        servers.heal().await;
+        assert_eq!(history(servers), recovered);
     });
 }

@@ -18,7 +18,7 @@ use crate::replication::Role;
 
 pub(super) const PEERS: [&str; 3] = ["a", "b", "c"];
 
-const LIST_CHECKPOINT: &str = "node/list/raft/checkpoint";
+pub(super) const LIST_CHECKPOINT: &str = "node/list/raft/checkpoint";
 
 fn seeds(default: Range<u64>) -> Range<u64> {
     let Ok(text) = std::env::var("SEEDS") else { return testkit::seeds(default) };

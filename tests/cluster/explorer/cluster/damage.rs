@@ -177,7 +177,13 @@ impl Cluster {
     /// The journal has all events once the server has stopped, so that a recovery may lose none.
     pub(super) async fn damage_survivor(&self, server: &Server) {
         self.hold_and_stop(&[server]).await;
-        let file = format!("{}/stream/raft/", self.main_pipeline());
+        let raft = format!("{}/stream/raft/", self.main_pipeline());
+        // A checkpoint has the replica's history and vote, so its loss matters most to a recovery.
+        let file = match fastrand::u8(..4) {
+            0 => raft,
+            1 => "list/raft/checkpoint".to_owned(),
+            _ => format!("{raft}checkpoint"),
+        };
         let target = Target::choose(&server.image(), Choice { file: &file, ..Choice::default() });
         if let Some(target) = target.filter(|_| self.heals_itself() && server.has_stopped_cleanly()) {
             self.corrupt(server, &target, Harm::Bit);
