@@ -479,7 +479,10 @@ fn a_recovery_continues_from_the_survivor_with_all_events_although_its_checkpoin
 fn a_lost_server_does_not_undo_a_recovery_from_a_survivor_with_damaged_checkpoints() {
     simulate(0..1, async |servers| {
         for _ in 0..2 {
+            // Let the standbys get all acknowledged events, and then let `a` notice that the others are gone.
+            servers.rest(Duration::from_secs(2)).await;
             let lost = ["b", "c"].map(|name| (name, servers.crash(name)));
+            servers.rest(Duration::from_secs(2)).await;
             servers.running["a"].node.recover(None).await.expect("recovered");
             for (name, image) in lost {
                 servers.start(name, &PEERS, image);
