@@ -76,7 +76,8 @@ impl Target {
         let single_address = |address: IpAddr| Host::Network(address.into());
         // Try addresses first, because the colons of an IPv6 address would be mistaken for the start of a
         // port.
-        if let Ok(address) = text.parse::<IpAddr>() {
+        let without_brackets = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(text);
+        if let Ok(address) = without_brackets.parse::<IpAddr>() {
             return Some(Self { host: single_address(address), port: default_port });
         }
         if let Ok(address) = text.parse::<SocketAddr>() {
@@ -269,6 +270,7 @@ mod tests {
             "127.0.0.1:9000",
             "10.0.0.0/8",
             "[::1]:9000",
+            "http://[fd00::2]",
         ]);
         for url in [
             "https://hooks.example.com/a?b",
@@ -277,6 +279,7 @@ mod tests {
             "http://127.0.0.1:9000",
             "http://10.1.2.3:5/",
             "http://[::1]:9000/",
+            "http://[fd00::2]/",
         ] {
             assert!(allows(&some, url), "{url}");
         }
