@@ -229,8 +229,7 @@ fn add_new(
     let head = Head { options: options.clone(), frontier, run, ..Head::default() };
     let consumer = format!("{GROUP_PREFIX}{name}");
     let mut state = GroupState::new(core, name, head, Vec::new());
-    // Mark the state as changed, so that the caller's save writes it. The caller's `configure` won't mark it,
-    // because the state has these options already.
+    // Mark the state as changed, so that the caller's save writes it.
     state.version += 1;
     let shared = Arc::new(Shared::new(core, core.consumers.get_or_add(&consumer)?, name, state));
     loaded.insert(consumer, Arc::clone(&shared) as _);
@@ -250,6 +249,32 @@ impl Stream {
         options: &GroupOptions,
         start: Start,
     ) -> Result<Group, GroupError> {
+        self.load_or_add_group(name, options, start, |state| state.configure(options))
+    }
+
+    /// Like [`create_group`](Self::create_group), but a group that exists keeps its options.
+    ///
+    /// # Errors
+    /// As [`create_group`](Self::create_group).
+    #[doc(hidden)]
+    pub fn create_group_if_missing(
+        &self,
+        name: &str,
+        options: &GroupOptions,
+        start: Start,
+    ) -> Result<Group, GroupError> {
+        self.load_or_add_group(name, options, start, |_state| {})
+    }
+
+    /// Loads a group, or adds one with these options and this start. Then applies `change`, and saves the
+    /// group.
+    fn load_or_add_group(
+        &self,
+        name: &str,
+        options: &GroupOptions,
+        start: Start,
+        change: impl FnOnce(&mut GroupState),
+    ) -> Result<Group, GroupError> {
         let core = self.core();
         check_definition(core, name, options)?;
         // Keep retention from removing the event at `start` before the group's saved position protects it.
@@ -263,9 +288,9 @@ impl Stream {
             None => add_new(core, &mut loaded, name, options, start)?,
         };
         drop(loaded);
-        // This sets the options of an existing group. For a new group, it is also the first save.
+        // For a new group, this is the first save.
         shared.change_durably(|state| {
-            state.configure(options);
+            change(state);
             Ok(())
         })?;
         Ok(Group(shared))

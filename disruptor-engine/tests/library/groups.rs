@@ -170,6 +170,17 @@ fn a_recreated_or_rewound_group_ignores_old_leases_and_makes_its_own_dead_letter
 }
 
 #[test]
+fn creating_a_group_if_it_is_missing_keeps_the_options_of_one_that_exists() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let (stream, _group) = open(scratch.path(), "a", &patient());
+    let other = patient().max_pending(4);
+    let options_of =
+        |name| stream.create_group_if_missing(name, &other, Start::First).expect("it exists").info().options;
+    assert_eq!(options_of("work"), patient());
+    assert_eq!(options_of("new"), other);
+}
+
+#[test]
 fn a_delayed_event_holds_back_its_key_and_max_pending_holds_back_the_group() {
     let scratch = tempfile::tempdir().expect("a directory");
     let both = open(scratch.path(), "aab--", &patient().max_pending(4));

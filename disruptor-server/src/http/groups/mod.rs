@@ -213,20 +213,23 @@ fn create_or_update(
     admin_check: Result<(), ApiError>,
 ) -> Result<Response, ApiError> {
     let (status_code, start) = match stream.group(name) {
-        Ok(existing) => {
-            if existing.info().options != *options {
-                let help = "the group exists with other settings: send its settings, or use an admin token";
-                admin_check.map_err(|failure| failure.help(help))?;
-            }
-            // An existing group keeps its progress, so `create_group` ignores this start.
-            (StatusCode::OK, Start::First)
-        }
+        // An existing group keeps its progress, so `create_group` ignores this start.
+        Ok(_) => (StatusCode::OK, Start::First),
         // The group doesn't exist, or can't be read. `create_group` loads it again, and reports a lasting
         // error.
         Err(_) => (StatusCode::CREATED, resolve(stream, start)?),
     };
-    let group = stream.create_group(name, options, start)?;
-    Ok(json(status_code, &status(group.info())))
+    let Err(forbidden) = admin_check else {
+        let group = stream.create_group(name, options, start)?;
+        return Ok(json(status_code, &status(group.info())));
+    };
+    // Don't rely on the look-up above: another request may have created or changed the group since.
+    let info = stream.create_group_if_missing(name, options, start)?.info();
+    if info.options != *options {
+        let help = "the group exists with other settings: send its settings, or use an admin token";
+        return Err(forbidden.help(help));
+    }
+    Ok(json(status_code, &status(info)))
 }
 
 /// List the consumer groups of a pipeline
