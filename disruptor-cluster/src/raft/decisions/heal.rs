@@ -96,7 +96,7 @@ fn continues_history(leader: &Standing, own: Option<History>) -> bool {
 }
 
 /// Whether more than half of the leader's voters are among `replicas`, and share its history.
-fn has_majority(leader: &Standing, replicas: &[Standing]) -> bool {
+pub(super) fn has_majority(leader: &Standing, replicas: &[Standing]) -> bool {
     let voters = replicas.iter().filter(|it| it.is_voter && it.history == leader.history);
     2 * voters.count() > leader.voters
 }

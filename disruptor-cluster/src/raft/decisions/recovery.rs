@@ -6,6 +6,7 @@
 
 use std::collections::BTreeSet;
 
+use super::heal::has_majority;
 use crate::raft::formats::message::{Past, Standing};
 
 /// Whether the group has a leader. This is false if no replica leads, and also if replicas lead in different
@@ -13,6 +14,12 @@ use crate::raft::formats::message::{Past, Standing};
 pub(crate) fn is_led(all: &[Standing]) -> bool {
     let led: BTreeSet<_> = all.iter().filter(|it| it.is_leader).map(|it| it.history).collect();
     led.len() == 1
+}
+
+/// Whether the group has a leader, and most of its voters are among `all`. A leader needs a few seconds to
+/// notice that its majority is lost, and claims to lead until then.
+pub(crate) fn is_led_with_majority(all: &[Standing]) -> bool {
+    is_led(all) && all.iter().any(|it| it.is_leader && has_majority(it, all))
 }
 
 /// Whether a replica's events belong to the latest generation that any of `all` knows. A new generation

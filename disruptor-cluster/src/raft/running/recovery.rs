@@ -28,7 +28,9 @@ use tokio::time::{Instant, sleep, timeout};
 use super::founding::undecidable;
 use super::node::Node;
 use super::replica::{Following, Replica};
-use crate::raft::decisions::recovery::{best_survivor, is_led, is_migrating, longer_of_unknown_generation};
+use crate::raft::decisions::recovery::{
+    best_survivor, is_led, is_led_with_majority, is_migrating, longer_of_unknown_generation,
+};
 use crate::raft::formats::message::{Call, Reply, Request, Standing};
 use crate::raft::formats::types::Key;
 use crate::raft::storage::site::{HEALING_TIME, Site};
@@ -126,10 +128,10 @@ fn is_list_behind(lists: &[Standing], node: &str) -> bool {
     lists.iter().any(|it| it.member.name == node && it.committed < max_committed)
 }
 
-/// Clears the last log entry in the standing of the group's leader, if there is a leader. `best_survivor`
-/// then ranks it like a replica without a log.
+/// Clears the last log entry in the standing of the group's leader, if there is a leader with a majority.
+/// `best_survivor` then ranks it like a replica without a log.
 fn disregard_leaders_log(all: &mut [Standing]) {
-    if is_led(all) {
+    if is_led_with_majority(all) {
         for leader in all.iter_mut().filter(|it| it.is_leader) {
             leader.last = None;
         }
@@ -143,10 +145,10 @@ impl Node {
     /// Whether a group has a leader that serves, or is about to. Raft may elect a replica that can't serve:
     /// for example, one of its consumers is damaged, and no other survivor has a current copy.
     fn is_served(&self, key: &Key, all: &[Standing]) -> bool {
-        // `is_ready` means that the replica could serve now. `is_led` means that a replica leads, and that no
-        // replica of another history leads too.
+        // `is_ready` means that the replica could serve now.
         let is_leader_ready = all.iter().any(|it| it.is_leader && it.is_ready);
-        is_led(all) && (is_leader_ready || self.replica(key).is_ok_and(|it| it.knows_serving_leader()))
+        let knows_serving_leader = self.replica(key).is_ok_and(|it| it.knows_serving_leader());
+        is_led_with_majority(all) && (is_leader_ready || knows_serving_leader)
     }
 
     /// Sends a request to each survivor, and returns the replies that aren't refusals, each with its sender's
@@ -269,7 +271,7 @@ impl Node {
         let list_copies = self.survey_group(&Key::REGISTRY, survivors).await?;
         let own_groups = BTreeSet::from_iter(self.undeleted_groups().await);
         // If the list has a leader, or nobody has it open, return only this node's groups.
-        if list_copies.is_empty() || is_led(&list_copies) {
+        if list_copies.is_empty() || is_led_with_majority(&list_copies) {
             return Ok(own_groups);
         }
         // Otherwise combine the groups of this node and the survivors. Leave out each node whose copy of the
@@ -370,8 +372,8 @@ impl Node {
         let name = &best.member.name;
         if !self.wait_for_new_leader(key, survivors, &all).await? {
             return Err(io::Error::other(format!(
-                "`{name}` has the best replica of {key}, but can't continue it; follow its alerts, \
-                 and repeat this"
+                "`{name}` has the best replica of {key}, but can't continue it; find the cause in its \
+                 log or its alerts, and repeat this"
             )));
         }
         Ok(Some(Recovered { name: key.name.clone(), node: name.clone(), next: best.end }))
@@ -431,7 +433,7 @@ impl Node {
 
     /// Adds to the plan `all` open replicas of a group that has no serving leader, and marks the best one.
     async fn plan_group(&self, key: &Key, mut all: Vec<Standing>, plan: &mut RecoveryPlan) -> io::Result<()> {
-        // If `is_led(&all)` holds, the leader can't serve. Such a leader would have to give up its log
+        // If a leader has its majority, then it can't serve. Such a leader would have to give up its log
         // before it is replaced, so choose the best replica as if that log were gone already.
         disregard_leaders_log(&mut all);
         self.check_lost(key, &plan.lost).await?;
