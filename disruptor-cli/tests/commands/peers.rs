@@ -169,6 +169,41 @@ fn a_recovery_replaces_a_leader_whose_group_has_no_current_copy() {
     });
 }
 
+/// Empties each segment of the journal in this directory of the server's data.
+fn destroy_journal(server: &Server, stream: &str) {
+    let journal = server.directory.path().join("data").join(stream).join("journal");
+    for entry in fs::read_dir(journal).expect("it exists") {
+        let path = entry.expect("listed").path();
+        if path.extension().is_some_and(|extension| extension == "segment") {
+            fs::write(path, b"").expect("written");
+        }
+    }
+}
+
+#[test]
+fn a_lost_server_joins_a_recovery_from_a_survivor_whose_journals_are_destroyed() {
+    within("a recovery without journals", || {
+        let [mut a, mut b, mut c] = start_cluster();
+        let group = "PUT /api/v1/disruptor/orders/groups/billing";
+        until("the group to exist", || call(a.address(), group, &[JSON], b"{}").status < 300);
+        retry(&a, &["event", "publish", "orders", "1", "--id", "first"]);
+        until("the event to be replicated", || c.data("orders") == ["1"]);
+        for server in [&mut a, &mut b, &mut c] {
+            server.process.kill();
+        }
+        destroy_journal(&c, "orders/stream");
+        destroy_journal(&c, "cluster.raft/list");
+        start_again(&mut c);
+        retry(&c, &["cluster", "recover", "--lost", "n0,n1", "--yes"]);
+        retry(&c, &["event", "publish", "orders", "2", "--id", "second"]);
+        assert_eq!(c.data("orders"), ["1", "2"], "Raft's log still had the first event");
+
+        start_again(&mut a);
+        until("the lost server to vote again", || voters(&c) == json!(["n0", "n2"]));
+        assert_eq!(c.data("orders"), ["1", "2"]);
+    });
+}
+
 #[test]
 fn a_server_that_has_left_says_so_at_once_and_joins_only_by_a_restart() {
     within("a server leaves", || {

@@ -99,7 +99,16 @@ impl Site {
     /// what was done, as `give_up` does.
     fn cut(&self, is_recovery: bool) -> io::Result<String> {
         let journal = self.directory.join("journal");
-        let Some(truncation) = plan_truncation(&journal)? else { return self.move_stream_aside() };
+        let Some(truncation) = plan_truncation(&journal)? else {
+            if !is_recovery {
+                return self.move_stream_aside();
+            }
+            let aside = self.restart_for_recovery()?;
+            return Ok(format!(
+                "starts over with what Raft's log can restore; the old one is in {}",
+                aside.display()
+            ));
+        };
         // A catch-up only appends, so lost oldest events come back only if the replica starts empty. But in
         // an operator's recovery, this replica might have more events than any other, so it keeps the rest.
         if lacks_oldest_events(&truncation) && !is_recovery {

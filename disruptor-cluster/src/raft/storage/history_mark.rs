@@ -17,6 +17,9 @@ use crate::replication::repair::is_broken_file;
 
 const PREFIX: &str = "history-";
 
+/// `files::replace` adds this to the name of its temporary file.
+const UNFINISHED_SUFFIX: &str = ".unfinished";
+
 fn name_of(history: History) -> String {
     let History { cluster, generation, fork } = history;
     format!("{PREFIX}{cluster:016x}-{generation}-{fork:016x}")
@@ -45,7 +48,8 @@ fn try_list(raft: &Path) -> io::Result<Vec<String>> {
     let mut names = Vec::new();
     for entry in fs::read_dir(raft)? {
         let name = entry?.file_name().to_string_lossy().into_owned();
-        if name.starts_with(PREFIX) {
+        let finished_name = name.strip_suffix(UNFINISHED_SUFFIX).unwrap_or(&name);
+        if parse(finished_name).is_some() {
             names.push(name);
         }
     }
@@ -74,7 +78,7 @@ pub(super) fn write(raft: &Path, past: Past) -> io::Result<()> {
             continue;
         }
         match fs::remove_file(raft.join(name)) {
-            // `replace` has just renamed the unfinished file.
+            // A crash had left this temporary file, and `replace` above has reused and renamed it.
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             removed => removed?,
         }
@@ -98,6 +102,8 @@ mod tests {
             fs::write(raft.join(name), b"").expect("written");
         }
         assert_eq!(read(raft).expect("listed"), Some(second));
+        let operators_own = raft.join("history-old");
+        fs::create_dir(&operators_own).expect("created");
 
         write(raft, Past::Raft(first)).expect("written");
         assert_eq!(list(raft).expect("listed"), [name_of(first)]);
@@ -105,5 +111,6 @@ mod tests {
         assert_eq!(list(raft).expect("listed"), [name_of(second)]);
         write(raft, Past::Raft(founded)).expect("written");
         assert_eq!(read(raft).expect("listed"), None);
+        assert!(operators_own.exists());
     }
 }

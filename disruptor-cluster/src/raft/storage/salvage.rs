@@ -79,6 +79,12 @@ impl Site {
         Ok(Reply::Files(files.into_files().map(|(name, it)| (name, it.into())).collect()))
     }
 
+    /// Whether the event with this sequence is intact in the log of the replica with this id.
+    pub(super) fn log_has_event(&self, replica: ReplicaId, sequence: Sequence) -> io::Result<bool> {
+        let log = self.raft().join(log_name(replica));
+        Ok(log.try_exists()? && continuation(wal::salvage(&log)?, sequence).is_some())
+    }
+
     /// Returns the events from the sequence `next` on that are in a former log: one that this replica has
     /// written under another id than `current_id`. Returns `None` if no former log has any.
     ///

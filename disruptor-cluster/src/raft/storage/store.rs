@@ -325,7 +325,9 @@ impl Site {
     /// removed if it has nothing worth keeping. The replica keeps its id and its log, because a majority may
     /// need its vote. If this is interrupted after the old stream has moved, the next opening finishes it.
     fn restart(&self, first: Sequence, report: &mut dyn FnMut(Line)) -> io::Result<()> {
-        let stored = self.checkpoint()?;
+        let mut stored = self.checkpoint()?;
+        // `past` says where the events come from. The empty stream can get them only from Raft's history.
+        stored.past = stored.history.map_or(Past::Nothing, Past::Raft);
         let was_blank = self.has_nothing_to_keep(stored.replica)?;
         // Create the new files before the old stream moves. If the disk is full, this then fails while the
         // old replica is still in place, and can still vote.
@@ -338,6 +340,27 @@ impl Site {
         let reason = "the leader's events don't follow on from this replica's events";
         let aside = self.set_aside(reason, report)?;
         self.move_next_into_place(&aside, stored.replica)
+    }
+
+    /// Replaces a survivor's stream, whose journal is destroyed, with an empty replica that has a new id.
+    /// Returns where the old stream is.
+    ///
+    /// The new replica remembers the cluster's id and the generation. Without them, a lost server could
+    /// replace the history that the recovery begins.
+    pub(super) fn restart_for_recovery(&self) -> io::Result<PathBuf> {
+        let stored = self.checkpoint()?;
+        let past = stored.lineage().map_or(Past::Nothing, Past::Raft);
+        let renewed = Checkpoint { past, ..stored.renewed() };
+        // The recovery can salvage the old log only if that begins with the first event. Any other log must
+        // stay with the old stream: it may be the only copy of some events, and a replica removes its former
+        // logs.
+        let first_sequence = 0;
+        let can_salvage = self.log_has_event(stored.replica, first_sequence)?;
+        let log_to_move = if can_salvage { stored.replica } else { renewed.replica };
+        self.prepare_next(first_sequence, &renewed)?;
+        let aside = move_aside(&self.directory)?;
+        self.move_next_into_place(&aside, log_to_move)?;
+        Ok(aside)
     }
 
     /// Whether the stream has no data that is worth keeping, and no former log has events for it.
@@ -479,11 +502,9 @@ impl Site {
         // The replica's directory is new. With the old birth time, it would look like a copy.
         let [node_birth, _] = old.births;
         let births = [node_birth, self.storage.world.birth(&self.raft())];
-        // `past` says where the events come from. The empty stream can get them only from Raft's history.
-        let past = old.history.map_or(Past::Nothing, Past::Raft);
         // The dead letters stay behind in the old stream.
         let applied = Applied { dead_letters: 0, ..old.applied.clone() };
-        self.write_checkpoint(&Checkpoint { births, past, applied, ..*old })
+        self.write_checkpoint(&Checkpoint { births, applied, ..*old })
     }
 }
 
