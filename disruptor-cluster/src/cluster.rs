@@ -135,6 +135,14 @@ impl Cluster {
         }
     }
 
+    /// Records that whatever this node has stored about the pipelines agrees with `list`. From then on, the
+    /// list isn't [authoritative](List::is_authoritative) until the node sees another recovery.
+    pub fn note_reconciled(&self, list: &List) {
+        if let Backend::Raft(raft) = &self.0 {
+            raft.note_reconciled(list);
+        }
+    }
+
     /// Waits up to `limit` for any node to change the list of pipelines. Returns whether it has changed.
     pub fn wait_for_declarations(&self, limit: Duration) -> bool {
         match &self.0 {

@@ -179,8 +179,8 @@ pub(super) fn is_local(directory: &Path) -> bool {
 pub(super) struct Tombstones {
     path: PathBuf,
     pub(super) all: BTreeSet<(String, u64)>,
-    /// The number of tombstones that are saved in the file.
-    saved: usize,
+    /// Whether the file has exactly these tombstones.
+    pub(super) is_saved: bool,
 }
 
 impl Tombstones {
@@ -197,21 +197,34 @@ impl Tombstones {
             }
             read => read?,
         };
-        Ok(Self { path, saved: all.len(), all })
+        Ok(Self { path, all, is_saved: true })
     }
 
     pub(super) fn has(&self, name: &str, id: u64) -> bool {
         self.all.contains(&(name.to_owned(), id))
     }
 
-    /// Adds tombstones, and writes the file if any tombstone is unsaved. A full disk must not prevent a
-    /// deletion, so a failed write is simply retried by a later call.
     pub(super) fn add(&mut self, more: impl IntoIterator<Item = (String, u64)>) {
-        self.all.extend(more);
-        // Tombstones are never removed, so comparing the counts is enough.
-        let has_unsaved = self.saved < self.all.len();
-        if has_unsaved && self.write().is_ok() {
-            self.saved = self.all.len();
+        for tombstone in more {
+            if self.all.insert(tombstone) {
+                self.is_saved = false;
+            }
+        }
+        self.save();
+    }
+
+    pub(super) fn remove(&mut self, name: &str, id: u64) {
+        if self.all.remove(&(name.to_owned(), id)) {
+            self.is_saved = false;
+        }
+        self.save();
+    }
+
+    /// Writes the file if it is out of date. A full disk must not prevent a deletion, so a failed write is
+    /// simply retried by a later call.
+    fn save(&mut self) {
+        if !self.is_saved {
+            self.is_saved = self.write().is_ok();
         }
     }
 

@@ -57,6 +57,12 @@ impl Cluster {
         }
     }
 
+    /// Whether the disk has the current tombstones, and each replica's current record.
+    pub(super) fn is_all_saved(&self) -> bool {
+        let has_saved_records = lock(&self.replicas).values().all(|it| it.saved.as_ref() == Some(&it.record));
+        has_saved_records && lock(&self.tombstones).is_saved
+    }
+
     /// Writes a replica's record to disk, unless it is unchanged since the last successful write.
     fn save_record(&self, name: &str) {
         let Some(record) = self.record(name) else { return };

@@ -180,6 +180,10 @@ impl Embedded {
         self.block_on(self.node().list(only)).map_err(unavailable("read the list of pipelines"))
     }
 
+    pub(crate) fn note_reconciled(&self, list: &List) {
+        self.node().note_reconciled(list.generation);
+    }
+
     /// Stores a listing, unless the name's entry has changed since `slot` was read. Returns whether the name
     /// has this listing afterwards.
     pub(crate) fn put_listing(&self, name: &str, listing: &Listing, slot: &Slot) -> Result<bool, Error> {

@@ -125,7 +125,33 @@ impl Node {
                 }
             }
         };
-        self.call_and_read(|| Call::ReadIndex, read).await
+        loop {
+            let generation = self.list_generation();
+            let mut list = self.call_and_read(|| Call::ReadIndex, read).await?;
+            // If the replica has joined another generation during the read, the result may be from either.
+            if let Some(generation) = generation.filter(|before| Some(*before) == self.list_generation()) {
+                list.generation = generation;
+                list.is_authoritative = generation > self.reconciled.generation();
+                return Ok(list);
+            }
+        }
+    }
+
+    /// Returns how many recoveries precede the edits in this node's replica of the list, or `None` if the
+    /// replica is closed.
+    fn list_generation(&self) -> Option<u64> {
+        let replica = self.replica(&Key::REGISTRY).ok()?;
+        let history = replica.history().or(replica.past.history());
+        Some(history.map_or(0, |history| history.generation))
+    }
+
+    /// Records that the application's stored copy agrees with a list of this generation. This waits for the
+    /// disk.
+    pub(crate) fn note_reconciled(&self, generation: u64) {
+        // After an error, the list stays authoritative for this node, and the application tries again.
+        if let Err(error) = self.reconciled.advance_to(generation) {
+            tracing::warn!(%error, "cannot store the generation of the list of pipelines");
+        }
     }
 
     /// Stores a listing, unless the name's entry has changed since `slot` was read. Returns whether the name

@@ -19,6 +19,7 @@ use super::returns::Returns;
 use super::turns::Turns;
 use crate::raft::formats::types::{DiskId, Key};
 use crate::raft::settings::RaftSettings;
+use crate::raft::storage::reconciled::Reconciled;
 use crate::raft::storage::site::{Site, Storage};
 use crate::raft::storage::wal::OpenLogs;
 use crate::raft::transport::endpoint::Endpoint;
@@ -38,6 +39,7 @@ pub(crate) struct Node {
     /// Where each replica is stored, including the replicas that aren't open.
     pub(crate) sites: Mutex<BTreeMap<Key, Weak<Site>>>,
     pub(crate) registry: Arc<Registry>,
+    pub(crate) reconciled: Reconciled,
     pub(crate) relay: Mutex<Option<Relay>>,
 }
 
@@ -90,6 +92,7 @@ impl Node {
         // address, and to keep dialling it.
         let may_be_member = Box::new(move |disk| open_replicas.may_be_member(disk));
         let endpoint = Endpoint::open(settings, Arc::clone(&world), runtime, may_be_member)?;
+        let reconciled = Reconciled::read(&endpoint.settings.directory);
         let open_logs = Arc::new(OpenLogs::within_limits_of_os());
         let storage = Storage { world, identity: Arc::clone(&endpoint.identity), open_logs };
         Ok(Self {
@@ -102,6 +105,7 @@ impl Node {
             replicas,
             sites: Mutex::default(),
             registry: Arc::default(),
+            reconciled,
             relay: Mutex::default(),
         })
     }

@@ -38,16 +38,25 @@ impl Replica {
         }
     }
 
-    /// Begins a new history for the list of pipelines. The cluster's id comes from a replica that remembers
-    /// it, or else from the list's contents. If neither has it, a new id is drawn.
+    /// Begins a new history for the list of pipelines. The cluster's id comes from a replica of the list that
+    /// remembers it, or else from the list's contents, or else from this node's pipelines. If none of them
+    /// has it, a new id is drawn.
     async fn resolve_list(&self, node: &Node, deadline: Option<Instant>) -> io::Result<()> {
         // `lineage` is this replica's history, which includes the cluster's id. The replica can forget it by
         // losing its checkpoint. If it is known, the list needn't be read: `standings` will have the id.
         let has_forgotten_id = self.standing().lineage().is_none();
         let listed_id = if has_forgotten_id { node.listed_cluster().await? } else { None };
         let standings = Standings::gather(self).await;
-        let cluster = standings.cluster_id().or(listed_id).unwrap_or_else(|| fastrand::u64(..));
-        self.replace_histories(cluster, &standings, deadline);
+        // The node remembers the list's generation even if the replica has forgotten it.
+        let generation = standings.latest_generation().max(node.reconciled.generation());
+        if let Some(cluster) = standings.cluster_id().or(listed_id) {
+            self.replace_histories(cluster, generation, &standings, deadline);
+        } else if let Some(history) = latest_history_of_pipelines(node) {
+            // Nothing is left of the list. Its earlier recoveries have usually recovered the pipelines too.
+            self.replace_histories(history.cluster, generation.max(history.generation), &standings, deadline);
+        } else {
+            self.replace_histories(fastrand::u64(..), generation, &standings, deadline);
+        }
         Ok(())
     }
 
@@ -56,14 +65,21 @@ impl Replica {
         let standings = Standings::gather(self).await;
         // `lost` is the error that says that another server can't be reached.
         let cluster = node.cluster_id().or(standings.cluster_id()).ok_or_else(lost)?;
-        self.replace_histories(cluster, &standings, deadline);
+        self.replace_histories(cluster, standings.latest_generation(), &standings, deadline);
         Ok(())
     }
 
-    /// Orders this replica to reopen with a new history, which replaces the histories of this cluster.
-    fn replace_histories(&self, cluster: u64, standings: &Standings, deadline: Option<Instant>) {
-        // The new history must come after every generation and every term that these replicas know.
-        let generation = standings.latest_generation() + 1;
+    /// Orders this replica to reopen with a new history, which replaces the histories of this cluster up to
+    /// `latest_generation`.
+    fn replace_histories(
+        &self,
+        cluster: u64,
+        latest_generation: u64,
+        standings: &Standings,
+        deadline: Option<Instant>,
+    ) {
+        let generation = latest_generation + 1;
+        // The new history must also come after every term that these replicas know.
         let term = standings.latest_term();
         tracing::debug!(group = self.key.name, generation, "this replica becomes authoritative");
         // The order only starts the change: the replica reopens, and then begins the history as its only
@@ -71,6 +87,13 @@ impl Replica {
         let seed = Seed { history: History::begin(cluster, generation), term, deadline };
         self.order(Order::Reopen(Repair::Seed(seed)));
     }
+}
+
+/// Returns the history of the latest generation that any of this node's open replicas remembers.
+fn latest_history_of_pipelines(node: &Node) -> Option<History> {
+    let replicas = node.replicas.all();
+    let histories = replicas.iter().filter_map(|replica| replica.standing().lineage());
+    histories.max_by_key(|history| history.generation)
 }
 
 /// What a replica has, and what the other replicas that respond have.

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `file` | small files with a checksum |
 //! | `identity` | tells the node's disk from a copy of it |
+//! | `reconciled` | the last recovery of the list of pipelines that the node has caught up with |
 //! | `wal`, `log` | a group's log: a journal, and the entries since the checkpoint in memory |
 //! | `machine` | applies entries to the stream, and stores checkpoints |
 //! | `history_mark` | keeps the history of a recovery, in case the checkpoint is damaged |
@@ -20,6 +21,7 @@ mod history_mark;
 pub(super) mod identity;
 pub(super) mod log;
 pub(super) mod machine;
+pub(super) mod reconciled;
 pub(super) mod salvage;
 mod scrub;
 pub(super) mod site;

@@ -12,8 +12,11 @@
 //!
 //! - **A missing entry is no deletion.** Only a tombstone deletes a replica, or an entry that an earlier
 //!   release has marked as deleted. Tombstones name ids, so they never hit a later pipeline with the same
-//!   name. Every server keeps all tombstones, and puts back those that the list has lost, before it looks at
+//!   name. Every server keeps the tombstones, and puts back those that the list has lost, before it looks at
 //!   any entry.
+//! - **A recovery drops what only the lost servers knew.** Their deletions and edits must not hit a pipeline
+//!   that has acknowledged events since. So after a recovery from another server, the list is
+//!   *authoritative* until one round has succeeded: the server only adds the entries that the list lacks.
 //! - **A step is chosen again under the change lock.** A round reads the whole list without that lock, only
 //!   to find the names that need work. [`Cluster::settle`] then reads the one entry again, and acts on that.
 //! - **A write to the list succeeds only if the entry is as it was read.** Servers may race, so `settle`
@@ -153,8 +156,8 @@ impl Cluster {
     fn is_behind(&self, name: &str, list: &List) -> bool {
         let slot = list.slots.get(name).cloned().unwrap_or_default();
         match self.step(name, &slot, list) {
-            // Both steps carry the newer of the list's definition and this server's. So this server is behind
-            // if it has no replica, or another definition.
+            // Both steps carry the definition that holds, whether it is the list's or this server's. So this
+            // server is behind if it has no replica, or another definition.
             Step::Follow(listing) | Step::Restore(listing) => {
                 self.record(name).is_none_or(|own| own.listing.definition != listing.definition)
             }
@@ -185,6 +188,10 @@ impl Cluster {
         let mut setbacks = Setbacks::default();
         for name in names {
             self.reconcile_name(name, &list, &mut setbacks);
+        }
+        // What isn't saved yet would be out of date again after a restart.
+        if list.is_authoritative && setbacks.unsettled.is_empty() && self.is_all_saved() {
+            self.backend().note_reconciled(&list);
         }
         lock(&self.state).findings.unfollowed = setbacks.unfollowed;
         lock(&self.state).unsettled = Some(setbacks.unsettled);
@@ -236,7 +243,9 @@ impl Cluster {
         lock(&self.tombstones).add(only_in_list.cloned());
 
         let list_lacks_tombstones = !own.is_subset(&list.tombstones);
-        if list_lacks_tombstones {
+        if list_lacks_tombstones && list.is_authoritative {
+            self.forget_dropped_tombstones(&own, &list);
+        } else if list_lacks_tombstones {
             self.put_back_tombstones(&own, &list)?;
             // The list has changed, so read it again.
             return Ok(self.backend().list(only)?);
@@ -244,9 +253,22 @@ impl Cluster {
         Ok(list)
     }
 
+    /// Removes those of this server's `own` tombstones that `list` lacks, because a recovery has dropped
+    /// them.
+    fn forget_dropped_tombstones(&self, own: &BTreeSet<(String, u64)>, list: &List) {
+        for (name, id) in own.difference(&list.tombstones) {
+            lock(&self.tombstones).remove(name, *id);
+            log(format_args!("pipeline `{name}`: a recovery has dropped the deletion that this server knew"));
+        }
+    }
+
     /// Writes those of this server's `own` tombstones to the list that `list` lacks.
     fn put_back_tombstones(&self, own: &BTreeSet<(String, u64)>, list: &List) -> Result<(), Refusal> {
         for (name, id) in own.difference(&list.tombstones) {
+            if !lock(&self.tombstones).has(name, *id) {
+                // Since `own` was cloned, another thread has found that a recovery has dropped this deletion.
+                continue;
+            }
             tracing::debug!(pipeline = name, id, "putting back a tombstone that the list has lost");
             self.backend().put_tombstone(name, *id)?;
         }
@@ -309,6 +331,7 @@ impl Cluster {
             entry_written_micros: slot.written_micros,
             is_legacy: slot.is_legacy,
             list_created_micros: list.created_micros,
+            is_list_authoritative: list.is_authoritative,
             fingerprints: &self.fingerprints,
             is_deleted: &|id| lock(&self.tombstones).has(name, id),
         };

@@ -22,6 +22,9 @@ pub(super) struct Facts<'a> {
     pub(super) is_legacy: bool,
     /// When the list was created.
     pub(super) list_created_micros: u64,
+    /// Whether a recovery may have dropped this server's newer definition, or its whole pipeline. The list's
+    /// entry then wins, because clients have relied on it since.
+    pub(super) is_list_authoritative: bool,
     /// The fingerprints of this server's secrets.
     pub(super) fingerprints: &'a BTreeSet<String>,
     /// Whether an id has a tombstone.
@@ -104,10 +107,10 @@ impl Facts<'_> {
     }
 
     /// Combines this server's entry for a pipeline with the list's entry for the same pipeline. The result
-    /// has the newer definition, and has events if either entry says so.
+    /// has the newer definition, unless the list is authoritative. It has events if either entry says so.
     fn merge(&self, own: &Listing, listed: &Listing) -> Listing {
-        let newer = if own.changed_micros > listed.changed_micros { own } else { listed };
-        let mut merged = newer.clone();
+        let keeps_own_definition = own.changed_micros > listed.changed_micros && !self.is_list_authoritative;
+        let mut merged = if keeps_own_definition { own.clone() } else { listed.clone() };
         merged.has_events = own.has_events || listed.has_events;
         // Start from the list's fingerprints, whichever entry is newer.
         merged.fingerprints.clone_from(&listed.fingerprints);
@@ -146,7 +149,9 @@ impl Facts<'_> {
     fn step_for_namesake(&self, own: &Listing, namesake: &Listing) -> Step {
         // An entry from an earlier release doesn't say whether its pipeline has events. Assume that it has
         // some, because a server with that release would erase its replica if the entry were replaced.
-        let namesake_may_have_events = namesake.has_events || self.is_legacy;
+        // Assume that for an authoritative list too, whose entry learns of the first event only after the
+        // client.
+        let namesake_may_have_events = namesake.has_events || self.is_legacy || self.is_list_authoritative;
         let only_own_has_events = own.has_events && !namesake_may_have_events;
         if (self.is_deleted)(namesake.id) || only_own_has_events {
             return Step::Restore(own.clone());
@@ -205,6 +210,7 @@ mod tests {
             entry_written_micros: 50,
             is_legacy: false,
             list_created_micros: 10,
+            is_list_authoritative: false,
             fingerprints: &NONE,
             is_deleted,
         }
@@ -244,6 +250,17 @@ mod tests {
         let own = Record::new(listing(1, 20, true));
         let listed = other(false);
         assert_eq!(Facts { is_legacy: true, ..facts(Some(&own), &listed) }.step(), Step::MoveAside);
+    }
+
+    #[test]
+    fn a_lost_server_fills_the_gaps_of_a_recovered_list_but_replaces_no_entry() {
+        let own = listing(1, 20, true);
+        let record = Record::new(own.clone());
+        let step = |listed| Facts { is_list_authoritative: true, ..facts(Some(&record), &listed) }.step();
+        let older = listing(1, 19, true);
+        assert_eq!(step(Content::Declared(older.clone())), Step::Follow(older));
+        assert_eq!(step(Content::Declared(listing(2, 30, false))), Step::MoveAside);
+        assert_eq!(step(Content::Vacant), Step::Restore(own));
     }
 
     #[test]

@@ -194,9 +194,28 @@ impl Group {
             self.lines.push(line.to_owned());
             return Ok(false);
         }
-        store.seed(&self.site, seed.history, seed.term, &self.node.endpoint.settings.node).await?;
+        let seeded = store.seed(&self.site, seed.history, seed.term, &self.node.endpoint.settings.node).await;
+        if let Err(error) = seeded {
+            // The status shows the error only until the replica has opened again, with its former history.
+            let raft = self.site.raft();
+            self.lines.push(format!("this server cannot begin a new history in {}: {error}", raft.display()));
+            return Err(error);
+        }
+        if self.key == Key::REGISTRY {
+            self.keep_right_to_correct_list(store, seed).await;
+        }
         self.lines.push(format!("this server continues alone from event {}", store.stream.committed()));
         Ok(true)
+    }
+
+    /// Lets this node correct the list of pipelines that continues from its replica, which damage may have
+    /// shortened. A node whose own copy still has what an earlier recovery has dropped gets no such right.
+    async fn keep_right_to_correct_list(&self, store: &Store, seed: Seed) {
+        let former_generation = store.past.history().map_or(0, |history| history.generation);
+        if self.node.reconciled.generation() >= former_generation {
+            let node = Arc::clone(&self.node);
+            self.node.storage.world.unblock(move || node.note_reconciled(seed.history.generation)).await;
+        }
     }
 
     /// Starts openraft on the open files, and returns the replica's state that its tasks share. The replica
