@@ -12,7 +12,7 @@ use super::finding::{Checked, ensure};
 use super::model::{Existence, Kind, Log};
 use super::server::{DATA, Server, excerpt};
 use super::{Cluster, Skipped};
-use crate::scenario::{Damage, Harm};
+use crate::scenario::{Checkpoint, Damage, Harm};
 use crate::tracer::tasks::sleep;
 use crate::tracer::{DiskState, Image};
 
@@ -175,14 +175,13 @@ impl Cluster {
     }
 
     /// The journal has all events once the server has stopped, so that a recovery may lose none.
-    pub(super) async fn damage_survivor(&self, server: &Server) {
+    pub(super) async fn damage_survivor(&self, server: &Server, checkpoint: Option<Checkpoint>) {
         self.hold_and_stop(&[server]).await;
         let raft = format!("{}/stream/raft/", self.main_pipeline());
-        // A checkpoint has the replica's history and vote, so its loss matters most to a recovery.
-        let file = match fastrand::u8(..4) {
-            0 => raft,
-            1 => "list/raft/checkpoint".to_owned(),
-            _ => format!("{raft}checkpoint"),
+        let file = match checkpoint {
+            None => raft,
+            Some(Checkpoint::List) => "list/raft/checkpoint".to_owned(),
+            Some(Checkpoint::Pipeline) => format!("{raft}checkpoint"),
         };
         let target = Target::choose(&server.image(), Choice { file: &file, ..Choice::default() });
         if let Some(target) = target.filter(|_| self.heals_itself() && server.has_stopped_cleanly()) {

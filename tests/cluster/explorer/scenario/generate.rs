@@ -93,7 +93,15 @@ const ACTIONS: &[Kind] = &[
     kind(4, Needs::Cluster, &["add {one}", "leave {one}", "leave {one},{one}", "remove {one}"]),
     kind(3, Needs::Cluster, &["replace {one} {|--dead}"]),
     kind(2, Needs::Cluster, &["rename {one}", "move {one}"]),
-    kind(3, Needs::Cluster, &["recover {one},{one} {||--damaged|--resolve} {|--comeback}"]),
+    kind(
+        3,
+        Needs::Cluster,
+        &[
+            "recover {one},{one} {|--at-once|--resolve} {|--comeback}",
+            "recover {one},{one} --damaged {|--checkpoint {pipeline|list}} {|--comeback}",
+            "recover {one},{one} {||--damaged} --comeback --missed {deletion|retention}",
+        ],
+    ),
     kind(1, Needs::Cluster, &["rotate-secret"]),
     kind(20, Needs::Nats, &["wipe-nats {nats|nats|x|y}"]),
     kind(20, Needs::Nats, &["migrate {one} {migration}"]),

@@ -301,15 +301,8 @@ pub(crate) enum Action {
     /// Lose all servers but these, and run `cluster recover` against the first
     Recover {
         survivors: Who,
-        /// First choose its replicas, with `cluster resolve`
-        #[arg(long)]
-        resolve: bool,
-        /// It is the only survivor, and a bit has flipped in its files of Raft
-        #[arg(long)]
-        damaged: bool,
-        /// On Raft, a lost server has events that the survivors lack, and comes back with them afterwards
-        #[arg(long)]
-        comeback: bool,
+        #[command(flatten)]
+        options: RecoverOptions,
     },
     /// Restart nats-servers with empty disks
     WipeNats {
@@ -410,6 +403,43 @@ pub(crate) struct Damage {
     pub(crate) at: Option<usize>,
     #[arg(long)]
     pub(crate) live: bool,
+}
+
+#[derive(Clone, Copy, Args)]
+pub(crate) struct RecoverOptions {
+    /// First choose its replicas, with `cluster resolve`
+    #[arg(long)]
+    pub(crate) resolve: bool,
+    /// It is the only survivor, and a bit has flipped in its files of Raft
+    #[arg(long)]
+    pub(crate) damaged: bool,
+    /// That bit is in this checkpoint
+    #[arg(long, value_enum, requires = "damaged")]
+    pub(crate) checkpoint: Option<Checkpoint>,
+    /// On Raft, a lost server has events that the survivors lack, and comes back with them afterwards
+    #[arg(long)]
+    pub(crate) comeback: bool,
+    /// That server has also seen this change of `orders`, which the survivors have missed
+    #[arg(long, value_enum, requires = "comeback")]
+    pub(crate) missed: Option<MissedChange>,
+    /// On Raft, run the command before the survivors have noticed the loss
+    #[arg(long, conflicts_with = "resolve")]
+    pub(crate) at_once: bool,
+}
+
+#[derive(Clone, Copy, ValueEnum)]
+pub(crate) enum Checkpoint {
+    /// That of `orders`, or of the service
+    Pipeline,
+    /// That of the list of pipelines
+    List,
+}
+
+#[derive(Clone, Copy, ValueEnum)]
+pub(crate) enum MissedChange {
+    Deletion,
+    /// Its retention becomes one second
+    Retention,
 }
 
 #[derive(Clone, Copy, Default, Args)]

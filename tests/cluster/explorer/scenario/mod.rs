@@ -21,8 +21,8 @@ use clap::Parser;
 
 pub(crate) use generate::generate;
 pub(crate) use language::{
-    Action, BackupOptions, Damage, Fault, Harm, MAX_BATCH_EVENTS, MAX_PADDING_BYTES, MigrationOptions, Names,
-    Place, Setup, Span, Who,
+    Action, BackupOptions, Checkpoint, Damage, Fault, Harm, MAX_BATCH_EVENTS, MAX_PADDING_BYTES,
+    MigrationOptions, MissedChange, Names, Place, RecoverOptions, Setup, Span, Who,
 };
 pub(crate) use shrink::shrink;
 

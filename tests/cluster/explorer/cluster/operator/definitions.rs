@@ -20,7 +20,7 @@ const SPREAD_TIME: Duration = Duration::from_secs(2);
 const MAX_EDIT_GAP: Duration = Duration::from_millis(10);
 
 impl Cluster {
-    fn check_changeable(&self, pipeline: &str) -> Result<(), Skipped> {
+    pub(super) fn check_changeable(&self, pipeline: &str) -> Result<(), Skipped> {
         match self.model.borrow().logs.get(pipeline) {
             _ if self.setup.configured => Err("the configuration defines the pipelines"),
             Some(log) if log.existence == Existence::Live => Ok(()),

@@ -11,6 +11,7 @@ use crate::cluster::http::API;
 use crate::cluster::model::{Existence, Kind, ORDERS};
 use crate::cluster::server::{Build, Ran, Server, excerpt};
 use crate::cluster::{Cluster, Skipped};
+use crate::scenario::{MissedChange, RecoverOptions};
 use crate::tracer::tasks::sleep;
 use crate::tracer::{DiskState, Exit, Image};
 
@@ -24,13 +25,6 @@ pub(super) const START_TIME: Duration = Duration::from_secs(1);
 
 /// After this time without a majority, the servers raise their alert.
 pub(super) const ALERT_TIME: Duration = Duration::from_secs(4);
-
-#[derive(Clone, Copy)]
-pub(super) struct Recovery {
-    pub(super) resolves: bool,
-    pub(super) is_damaged: bool,
-    pub(super) has_comeback: bool,
-}
 
 /// In this time, a healthy disk syncs all that a server has queued.
 const SYNC_TIME: Duration = Duration::from_millis(200);
@@ -237,12 +231,12 @@ impl Cluster {
     pub(super) async fn recover(
         &'static self,
         mut survivors: Vec<&'static Server>,
-        Recovery { resolves, is_damaged, has_comeback }: Recovery,
+        options: RecoverOptions,
     ) -> Result<(), Skipped> {
         let members = self.members();
         survivors.retain(|server| members.contains(server));
         survivors.truncate(members.len() / 2);
-        if is_damaged {
+        if options.damaged {
             survivors.truncate(1);
         }
         if survivors.is_empty() || members.iter().any(|server| server.is_impaired()) {
@@ -254,9 +248,12 @@ impl Cluster {
         let lost: Vec<_> = members.into_iter().filter(|server| !survivors.contains(server)).collect();
         // Only one comes back, because two could form a majority of their own. The last release would keep
         // the outputs of dropped calls.
-        let comes_back = has_comeback && !self.is_on_nats() && !self.has_release;
+        let comes_back = options.comeback && !self.is_on_nats() && !self.has_release;
         if comes_back {
             self.write_without(&survivors, lost[0]).await;
+            if let Some(change) = options.missed {
+                self.change_on_lost_side(lost[0], change).await;
+            }
         }
         for server in &lost {
             if comes_back && *server == lost[0] {
@@ -267,7 +264,7 @@ impl Cluster {
             }
         }
         let chosen = survivors[0];
-        let resolves = resolves || self.is_on_nats();
+        let resolves = options.resolve || self.is_on_nats();
         let ends = loop {
             let faults = self.disturbances();
             self.start_survivors(&survivors).await;
@@ -279,10 +276,14 @@ impl Cluster {
             }
         };
         self.tell(&format!("  the survivors have {ends:?}"));
-        if is_damaged {
-            self.damage_survivor(chosen).await;
+        if options.damaged {
+            self.damage_survivor(chosen, options.checkpoint).await;
         }
-        sleep(ALERT_TIME).await;
+        // The last release takes a leader that hasn't noticed the loss yet for one that works.
+        let is_at_once = options.at_once && !resolves && !self.has_release;
+        if !is_at_once {
+            sleep(ALERT_TIME).await;
+        }
         for pipeline in ends.keys().filter(|_| resolves) {
             self.note(self.check_names_no_leader(chosen, pipeline).await);
             // It refuses for a pipeline that has a leader, which then loses nothing.
@@ -319,6 +320,23 @@ impl Cluster {
         self.wait_for_write(server).await;
         // A standby applies the events, and writes its outputs, a moment after the leader has replied.
         sleep(SYNC_TIME).await;
+    }
+
+    /// Changes `orders` through a server that is about to be lost. The recovery must drop the change, so the
+    /// model doesn't learn of it.
+    async fn change_on_lost_side(&self, server: &Server, change: MissedChange) {
+        if self.check_changeable(ORDERS).is_err() {
+            return;
+        }
+        let response = match change {
+            MissedChange::Deletion => self.ask(server, format!("DELETE {API}/{ORDERS}"), "").await,
+            MissedChange::Retention => {
+                let mut definition = self.definition(ORDERS);
+                definition["retention"] = "1 s".into();
+                self.ask(server, format!("PUT {API}/{ORDERS}"), &definition.to_string()).await
+            }
+        };
+        self.tell(&format!("  {server} responds to the change with {}", response.status));
     }
 
     /// The manual says to start every survivor. A fault that interrupts the recovery may still hold one up.

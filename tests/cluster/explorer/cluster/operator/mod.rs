@@ -21,7 +21,6 @@ use crate::scenario::{Action, Damage};
 use crate::tracer::DiskState;
 use crate::tracer::tasks::{sleep, timeout};
 pub(super) use backups::Backup;
-use members::Recovery;
 
 /// An operator repeats a command so often, and then ends all faults and repeats it as often again.
 const ATTEMPTS: u32 = 4;
@@ -139,10 +138,7 @@ impl Cluster {
             Action::Replace { server, dead } => self.replace(self.one(&server)?, dead).await?,
             Action::Rename { server } => self.rename(self.one(&server)?).await?,
             Action::Move { server } => self.move_to_new_address(self.one(&server)?).await?,
-            Action::Recover { survivors, resolve, damaged, comeback } => {
-                let recovery = Recovery { resolves: resolve, is_damaged: damaged, has_comeback: comeback };
-                self.recover(self.choose(&survivors), recovery).await?;
-            }
+            Action::Recover { survivors, options } => self.recover(self.choose(&survivors), options).await?,
             Action::WipeNats { servers } => self.wipe_nats(&self.choose(&servers))?,
             Action::Migrate { server, options } => self.migrate(self.one(&server)?, options).await?,
             Action::RotateSecret => self.rotate_secret().await?,
