@@ -112,8 +112,7 @@ pub struct List {
     pub created_micros: u64,
     /// Whether the list holds even against newer definitions and deletions that this node has stored. That is
     /// so after a recovery from another node's replica, which drops what only the lost nodes knew. It ends
-    /// with
-    /// [`Cluster::note_reconciled`](crate::Cluster::note_reconciled).
+    /// with [`Cluster::note_reconciled`](crate::Cluster::note_reconciled).
     pub is_authoritative: bool,
     /// On Raft, how many recoveries the list has had.
     pub(crate) generation: u64,
