@@ -188,9 +188,10 @@ fn a_lost_server_joins_a_recovery_from_a_survivor_whose_journals_are_destroyed()
         until("the group to exist", || call(a.address(), group, &[JSON], b"{}").status < 300);
         retry(&a, &["event", "publish", "orders", "1", "--id", "first"]);
         until("the event to be replicated", || c.data("orders") == ["1"]);
-        for server in [&mut a, &mut b, &mut c] {
-            server.process.kill();
-        }
+        // A stop stores checkpoints. Without those, an empty segment would pass for a torn write.
+        stop(&mut c);
+        a.process.kill();
+        b.process.kill();
         destroy_journal(&c, "orders/stream");
         destroy_journal(&c, "cluster.raft/list");
         start_again(&mut c);
