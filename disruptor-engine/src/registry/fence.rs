@@ -54,30 +54,36 @@ impl Drop for Locked {
 }
 
 impl Fence {
-    /// Takes over from the previous owner, by writing a new token into the file. Locking the file waits for
-    /// any write that the previous owner's consumers have in progress.
+    /// Makes this opening of the stream the owner of its directory, by writing a new random token into the
+    /// file `owner`. Locking that file waits for any write that the previous owner's consumers have in
+    /// progress.
     pub(super) fn take_over(stream: &Path) -> Self {
         let path = stream.join("owner");
         let token = fastrand::u64(..).to_le_bytes();
-        // A full disk must not prevent the stream from opening. If the token can't be written, consumers
-        // write nothing after the stream is closed.
         let create = true;
         let written = Locked::open(&path, create).and_then(|file| file.0.write_all_at(&token, 0));
+        // Go on even if the token wasn't written, because a full disk must not prevent the stream from
+        // opening. Without a token, the consumers can write only while the stream is open.
         let token = if written.is_ok() { Some(token) } else { None };
         Self { path, access: RwLock::new(Access { is_open: true, token }) }
     }
 
-    /// Waits for the writes in progress, and makes later writes check the token. Call this before the
-    /// journal's lock is released.
+    /// Marks the stream as closed, after waiting for the writes in progress. Each later write first checks
+    /// that nobody else has opened the stream since. Call this before the journal's lock is released.
     pub(crate) fn close(&self) {
         self.access.write().unwrap_or_else(PoisonError::into_inner).is_open = false;
     }
 
-    /// Forgets the token, so that all writes fail once the stream is closed, even if no other owner takes
-    /// over. Writes still succeed while the stream is open. The engine calls this if an agent is still
-    /// running after it should have stopped.
+    /// Makes all writes fail once the stream is closed. Until then, they still succeed. The engine calls this
+    /// if an agent is still running after it should have stopped.
     pub(crate) fn revoke(&self) {
+        // After the close, `guard` requires `token` to match the file `owner`. `None` never matches.
         self.access.write().unwrap_or_else(PoisonError::into_inner).token = None;
+    }
+
+    /// Fails with `Error::Fenced` if the directory may have another owner.
+    pub(crate) fn check_still_owner(&self) -> Result<(), Error> {
+        self.guard(|| Ok(()))
     }
 
     /// Runs `write`, or fails with `Error::Fenced` if the directory may have another owner. `write` must not
