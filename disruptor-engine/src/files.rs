@@ -61,8 +61,16 @@ pub(crate) fn crash_point(_step: &str) {
 /// # Errors
 /// Returns the OS error.
 pub fn create_directories(path: &Path) -> io::Result<()> {
+    create_directories_except(path, Path::new(""))
+}
+
+/// Like [`create_directories`], but never creates `ancestor`, which someone else may have removed on purpose.
+///
+/// # Errors
+/// Returns the OS error, also if `path` is inside `ancestor`, and `ancestor` is missing.
+pub fn create_directories_except(path: &Path, ancestor: &Path) -> io::Result<()> {
     // The parent of a relative path such as `data` is the empty path, which ends the recursion.
-    if path.as_os_str().is_empty() {
+    if path.as_os_str().is_empty() || path == ancestor {
         return Ok(());
     }
     if path.is_dir() {
@@ -70,7 +78,7 @@ pub fn create_directories(path: &Path) -> io::Result<()> {
         return if is_empty { sync_name_if_possible(path) } else { Ok(()) };
     }
     if let Some(parent) = path.parent() {
-        create_directories(parent)?;
+        create_directories_except(parent, ancestor)?;
     }
     if let Err(error) = disk::create_directory(path) {
         let was_created_meanwhile = error.kind() == ErrorKind::AlreadyExists && path.is_dir();
@@ -371,6 +379,20 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     use super::*;
+
+    #[test]
+    fn a_removed_ancestor_is_not_created_again() {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let pipeline = scratch.path().join("orders");
+        let inner = pipeline.join("files/archive");
+        let error = create_directories_except(&inner, &pipeline).expect_err("the ancestor is missing");
+        assert_eq!(error.kind(), ErrorKind::NotFound);
+        assert!(!pipeline.exists());
+
+        fs::create_dir(&pipeline).expect("created");
+        create_directories_except(&inner, &pipeline).expect("created");
+        assert!(inner.is_dir());
+    }
 
     #[test]
     fn no_changed_bit_gives_sealed_json_another_value() {

@@ -6,7 +6,7 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use disruptor_engine::replica::Source;
+use disruptor_engine::replica::{Source, fence_off};
 use disruptor_engine::{ConsumeError, Stream};
 
 use super::REPLICATE;
@@ -28,6 +28,7 @@ pub fn move_aside(directory: &Path) -> io::Result<PathBuf> {
         seconds += 1;
         aside = path_at(seconds);
     }
+    fence_off(directory);
     fs::rename(directory, &aside)?;
     // Make the rename durable.
     File::open(parent)?.sync_all()?;

@@ -19,6 +19,7 @@ use std::time::{Duration, Instant};
 use disruptor_api::{Consistency, Problem};
 use disruptor_cluster::Listing;
 use disruptor_cluster::replication::{self, Replication};
+use disruptor_engine::replica::fence_off;
 
 use super::disk::{Record, is_local};
 use super::host::Program;
@@ -242,6 +243,7 @@ impl Cluster {
         self.halt(name)?;
         let directory = self.pipelines.directory().join(name);
         if directory.exists() {
+            fence_off(&self.pipelines.stream_directory(name));
             let moved = replication::move_aside(&directory).map_err(|error| {
                 Refusal::Failed(Problem::new(format!("cannot move {} aside: {error}", directory.display())))
             })?;

@@ -10,10 +10,11 @@ use std::time::Duration;
 use std::{fs, io, thread};
 
 use disruptor_api::{Problem, ProblemCause};
+use disruptor_engine::replica::fence_off;
 use disruptor_engine::supervise::Backoff;
 use disruptor_engine::{files, system};
 
-use super::{DEFINITION, problems};
+use super::{DEFINITION, STREAM, problems};
 use crate::util::{ignore_not_found, log};
 
 const EXTENSION: &str = "deleted";
@@ -36,9 +37,10 @@ pub(crate) fn remove_directory(directory: &Path) -> Result<(), Problem> {
     }
 }
 
-/// Renames a pipeline's directory if it exists, and returns the new path. Some of the pipeline's threads may
-/// still be running. The renaming keeps them from writing into a new pipeline with the same name.
+/// Renames a pipeline's directory if it exists, and returns the new path.
 fn rename_as_deleted(directory: &Path) -> Result<PathBuf, Problem> {
+    // Some of the pipeline's threads may still be running.
+    fence_off(&directory.join(STREAM));
     // Add a random number, because an earlier deletion of the same name may have left its directory behind.
     let renamed = directory.with_extension(format!("{:016x}.{EXTENSION}", fastrand::u64(..)));
     if let Err(error) = ignore_not_found(fs::rename(directory, &renamed)) {

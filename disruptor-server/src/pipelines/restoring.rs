@@ -22,6 +22,7 @@ use std::time::Duration;
 use disruptor_api::{Definition, Problem};
 use disruptor_engine::{Sequence, files};
 
+use super::replicas::is_replica;
 use super::{Hosted, Instance, Pipelines, Refusal};
 use crate::pipeline::{Pipeline, as_local, file_failed, remove_directory};
 use crate::stages::to_stored;
@@ -208,9 +209,14 @@ impl Pipelines {
         self.capacity.check_room_for_pipeline(definition).map_err(Refusal::NoRoom)?;
         // Use the name in a path only after the validation, which rejects names that would escape the
         // directory.
-        if self.directory.join(name).symlink_metadata().is_ok() {
+        let directory = self.directory.join(name);
+        if Pipeline::exists(&directory) || is_replica(&directory) {
+            return Err(already_exists(name));
+        }
+        if directory.symlink_metadata().is_ok() {
+            // This is no `Conflict`, because clients take that to mean that the pipeline exists.
             let text = format!("the data directory already has an entry named `{name}`");
-            return Err(Refusal::Conflict(Problem::new(text).help("move that entry away")));
+            return Err(Refusal::Wrong(vec![Problem::new(text).help("move that entry away")]));
         }
         Ok(())
     }

@@ -328,9 +328,11 @@ impl Ledger {
     fn create_directory(&self) -> io::Result<()> {
         // Fail if the pipeline's directory is gone. The stage of a deleted pipeline may still be stopping,
         // and must not recreate that directory.
-        fs::metadata(&self.location.pipeline_directory)?;
-        files::create_directories(self.location.ledger.parent().expect("a file is in a directory"))?;
-        files::create_directories(self.directory())
+        let pipeline_directory = &self.location.pipeline_directory;
+        fs::metadata(pipeline_directory)?;
+        let ledger_directory = self.location.ledger.parent().expect("a file is in a directory");
+        files::create_directories_except(ledger_directory, pipeline_directory)?;
+        files::create_directories_except(self.directory(), pipeline_directory)
     }
 
     /// Creates the file that will begin with the event `first`, and adds it to the ledger. It never replaces
