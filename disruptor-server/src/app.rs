@@ -36,7 +36,8 @@ pub(crate) struct App {
     settings: RwLock<Arc<Policy>>,
     reloads: watch::Sender<()>,
     acceptor: RwLock<Acceptor>,
-    logs_requests: bool,
+    /// Whether each request is logged.
+    logs: bool,
     pub(crate) counters: Counters,
     pub(crate) started: Instant,
     pub(crate) clients: Clients,
@@ -88,7 +89,7 @@ impl Deref for Policy {
 #[derive(Debug, Default)]
 pub(crate) struct Counters {
     /// Responses by the first digit of their status.
-    pub(crate) responses_by_class: [AtomicU64; 6],
+    pub(crate) answers: [AtomicU64; 6],
     pub(crate) refused_connections: AtomicU64,
     /// Requests and connections that were refused because the memory budget was exhausted.
     pub(crate) refused_for_memory: AtomicU64,
@@ -97,10 +98,8 @@ pub(crate) struct Counters {
 impl Counters {
     /// Counts responses with this status.
     pub(crate) fn count_answers(&self, status: u16, count: u64) {
-        // A status above 599 counts as 5xx.
-        let first_digit = usize::from(status / 100).min(5);
         // Relaxed: the counter guards no other data.
-        self.responses_by_class[first_digit].fetch_add(count, Ordering::Relaxed);
+        self.answers[usize::from(status / 100).min(5)].fetch_add(count, Ordering::Relaxed);
     }
 }
 
@@ -111,14 +110,14 @@ impl App {
         observer: Arc<Observer>,
         settings: Policy,
         acceptor: Acceptor,
-        logs_requests: bool,
+        logs: bool,
     ) -> Self {
         // A stage's error must not reveal the names of other pipelines to a token with a limited scope.
         pipelines.kinds().hide_names(settings.has_scopes());
-        let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        let max_filtering_readers = 2 * cores;
         Self {
-            filtering: Arc::new(Semaphore::new(max_filtering_readers)),
+            filtering: Arc::new(Semaphore::new(
+                2 * std::thread::available_parallelism().map_or(1, usize::from),
+            )),
             memory: pipelines.kinds().memory().clone(),
             pipelines,
             cluster,
@@ -126,7 +125,7 @@ impl App {
             editing: Mutex::default(),
             connections: Connections::default(),
             acceptor: RwLock::new(acceptor),
-            logs_requests,
+            logs,
             settings: RwLock::new(Arc::new(settings)),
             reloads: watch::Sender::new(()),
             counters: Counters::default(),
@@ -150,8 +149,9 @@ impl App {
         self.acceptor.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    pub(crate) fn logs_requests(&self) -> bool {
-        self.logs_requests
+    /// Whether requests are logged.
+    pub(crate) fn logs(&self) -> bool {
+        self.logs
     }
 
     /// Applies new settings to subsequent requests, and a new certificate to subsequent connections.
@@ -163,7 +163,6 @@ impl App {
         // Reset the connections to other servers, so that the next forwarded request reads the CA
         // certificates again.
         self.connections.reset();
-        // Wake the tasks that wait for a reload.
         self.reloads.send_replace(());
     }
 
@@ -184,7 +183,7 @@ impl App {
 
     /// Ends all open event streams, and makes every connection close after its current request.
     pub(crate) fn stop(&self) {
-        // Clients can't reconnect to a stopping server, so keep their sessions from timing out.
+        // Clients can't reconnect to a stopping server, so their sessions must not time out meanwhile.
         for service in self.pipelines.kinds().services.all() {
             service.backend.hold_sessions();
         }

@@ -96,9 +96,10 @@ impl Batch {
         for length in lengths {
             ends.push(ends[ends.len() - 1].checked_add(*length)?);
         }
-        let lengths_add_up = ends.last() == Some(&bytes.len());
-        let sequences_fit = first >= 0 && first.checked_add(ends.len() as Sequence).is_some();
-        if !lengths_add_up || !sequences_fit {
+        let is_valid = ends.last() == Some(&bytes.len())
+            && first >= 0
+            && first.checked_add(ends.len() as Sequence).is_some();
+        if !is_valid {
             return None;
         }
         let mut batch = Self { first, bytes: bytes.to_vec(), ends, joined: Vec::new() };
@@ -110,15 +111,12 @@ impl Batch {
     /// unless they are over four times the needed size. The batch may stay in memory for live consumers, so
     /// larger buffers would waste memory. Call `begin` on the result before adding events.
     pub(super) fn recycle(old: Option<Self>, bytes: usize, events: usize) -> Self {
-        // `ends` has a leading 0 besides the events' ends.
-        let offsets = events + 1;
-        let is_small_enough =
-            |old: &Self| old.bytes.capacity() <= 4 * bytes && old.ends.capacity() <= 4 * offsets;
-        let mut batch = old.filter(is_small_enough).unwrap_or_default();
+        let fits = |old: &Self| old.bytes.capacity() <= 4 * bytes && old.ends.capacity() <= 4 * (events + 1);
+        let mut batch = old.filter(fits).unwrap_or_default();
         batch.bytes.clear();
         batch.ends.clear();
         batch.bytes.reserve(bytes);
-        batch.ends.reserve(offsets);
+        batch.ends.reserve(events + 1);
         batch
     }
 
@@ -126,15 +124,10 @@ impl Batch {
     /// single event needs no record. The range must not begin before the range of an earlier call.
     #[inline]
     pub(crate) fn join(&mut self, events: Range<Sequence>) {
-        if let Some(last) = self.joined.last_mut()
-            && events.start < last.end
-        {
-            last.end = last.end.max(events.end);
-            return;
-        }
-        let has_several_events = events.end - events.start > 1;
-        if has_several_events {
-            self.joined.push(events);
+        match self.joined.last_mut() {
+            Some(last) if events.start < last.end => last.end = last.end.max(events.end),
+            _ if events.end - events.start > 1 => self.joined.push(events),
+            _ => {}
         }
     }
 
@@ -154,9 +147,8 @@ impl Batch {
         self.ends.truncate(count + 1);
     }
 
-    /// Returns a copy of the events from the sequence `first` on. Some of them may belong to one conditional
-    /// append, which a crash must not split. So the copy [joins](Self::join) all its events: the journal then
-    /// stores all of them or none.
+    /// Returns a copy of the events from this sequence on, all of them [joined](Self::join).
+    /// A crash then keeps all of them or none, so it can't split a conditional append among them.
     pub(super) fn rest(&self, first: Sequence) -> Self {
         let mut rest = Self::default();
         rest.begin(first);
@@ -224,11 +216,6 @@ impl Batch {
     #[inline]
     pub fn size(&self) -> usize {
         self.bytes.len()
-    }
-
-    #[inline]
-    pub(super) fn is_empty(&self) -> bool {
-        self.ends().is_empty()
     }
 
     /// Returns the size of the batch's allocations.

@@ -13,8 +13,8 @@
 //! reopened. An *epoch* is the time between two such failures, and its number is the count of earlier
 //! failures.
 //!
-//! There are two kinds of waiters. Async tasks that wait for the commit of one event are in
-//! `commit_waiters`. All other threads and tasks listen on `changed`.
+//! There are two kinds of waiters. Async tasks that wait for the commit of one event are in `commits`. All
+//! other threads and tasks listen on `moved`.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
@@ -40,40 +40,37 @@ pub(crate) struct Signal {
     has_losses: AtomicBool,
     /// Whether the journal has failed, and can't be read to find out which events it has lost.
     is_in_doubt: AtomicBool,
-    changed: Event,
-    commit_waiters: Mutex<CommitWaiters>,
+    moved: Event,
+    commits: Mutex<Commits>,
 }
 
 /// Tasks that wait until their own event is committed. There may be thousands, so a commit wakes only the
 /// tasks whose events it includes.
 #[derive(Debug, Default)]
-struct CommitWaiters {
-    tasks: Vec<(Sequence, Waker)>,
+struct Commits {
+    waiting: Vec<(Sequence, Waker)>,
     /// The number of times that all tasks were woken. When it changes, tasks that are still waiting must
     /// register again.
-    times_emptied: u64,
+    round: u64,
 }
 
-/// What a task remembers of its entry in `CommitWaiters::tasks`.
+/// What a task remembers of its entry in `Commits::waiting`.
 struct Registration {
-    times_emptied: u64,
+    round: u64,
     waker: Waker,
 }
 
-impl CommitWaiters {
-    /// Adds a task, so that the commit of `sequence` wakes it. `registration` remembers the task's entry, so
-    /// that a repeated poll doesn't add it twice.
+impl Commits {
+    /// Adds a task to `waiting`, so that the commit of `sequence` wakes it. `last` remembers the task's
+    /// entry, so that a repeated poll doesn't add it twice.
     #[inline]
-    fn register(&mut self, sequence: Sequence, waker: &Waker, registration: &mut Option<Registration>) {
-        // The earlier entry is gone if `tasks` has been emptied since.
-        if let Some(entry) = registration
-            && entry.times_emptied == self.times_emptied
-            && entry.waker.will_wake(waker)
-        {
-            return;
+    fn register(&mut self, sequence: Sequence, waker: &Waker, last: &mut Option<Registration>) {
+        // An entry from an earlier round is gone, because `Signal::wake` has emptied `waiting` since.
+        let is_waiting = last.as_ref().is_some_and(|it| it.round == self.round && it.waker.will_wake(waker));
+        if !is_waiting {
+            self.waiting.push((sequence, waker.clone()));
+            *last = Some(Registration { round: self.round, waker: waker.clone() });
         }
-        self.tasks.push((sequence, waker.clone()));
-        *registration = Some(Registration { times_emptied: self.times_emptied, waker: waker.clone() });
     }
 }
 
@@ -85,16 +82,15 @@ impl Signal {
             losses: Mutex::default(),
             has_losses: AtomicBool::new(false),
             is_in_doubt: AtomicBool::new(false),
-            changed: Event::new(),
-            commit_waiters: Mutex::default(),
+            moved: Event::new(),
+            commits: Mutex::default(),
         }
     }
 
     /// Returns the sequence below which every event is committed.
     #[inline]
     pub(crate) fn committed(&self) -> Sequence {
-        // Acquire: pairs with the Release in `commit`, so this thread sees what was stored before the commit,
-        // such as the events' batch in the readers' cache.
+        // Acquire: pairs with the Release in `commit`, so this thread finds the batch in the window.
         self.committed.load(Ordering::Acquire)
     }
 
@@ -104,26 +100,26 @@ impl Signal {
         // Release: pairs with the Acquire in `committed`.
         self.committed.fetch_max(next, Ordering::Release);
         let woken: Vec<_> =
-            lock(&self.commit_waiters).tasks.extract_if(.., |(sequence, _)| *sequence < next).collect();
+            lock(&self.commits).waiting.extract_if(.., |(sequence, _)| *sequence < next).collect();
         for (_, waker) in woken {
             waker.wake();
         }
-        self.changed.notify(usize::MAX);
+        self.moved.notify(usize::MAX);
     }
 
-    /// Records that the journal has failed and lost the events from `first_lost` on, and wakes their
-    /// publishers. `epoch` is the number of failures before this one.
-    pub(crate) fn record_loss(&self, epoch: usize, first_lost: Sequence) {
+    /// Records that the journal has failed and lost the events from `next` on, and wakes their publishers.
+    /// Each failure ends an epoch, so `epoch` is the number of earlier failures.
+    pub(crate) fn record_loss(&self, epoch: usize, next: Sequence) {
         let mut losses = lock(&self.losses);
-        // `losses` is indexed by epoch. If the journal has failed again while it was being reopened, there is
-        // already an entry for `epoch`. Replace that entry.
+        // `losses` has one entry for each epoch. This epoch has one already if the journal has failed again
+        // while it was being reopened. The new entry then replaces it.
         losses.truncate(epoch);
         assert_eq!(losses.len(), epoch, "an epoch begins only once the loss of the one before is recorded");
-        losses.push(first_lost);
+        losses.push(next);
         // Relaxed: whatever must follow the loss, such as the next queue or a commit, is ordered after this.
         self.has_losses.store(true, Ordering::Relaxed);
         drop(losses);
-        // It is now known which events are lost, so none is in doubt any more.
+        // It is now known which events are lost, which ends the state that `doubt` has set.
         //
         // Relaxed: the flag guards no other data, and `wake` orders it before a waiter's next check.
         self.is_in_doubt.store(false, Ordering::Relaxed);
@@ -132,24 +128,21 @@ impl Signal {
 
     /// Records that the failed journal can't be read, so nobody knows which uncommitted events it has stored.
     /// `record_loss` ends that state.
-    pub(crate) fn mark_in_doubt(&self) {
-        // Relaxed: the flag guards no other data, and `wake` orders it before a waiter's next check.
+    pub(crate) fn doubt(&self) {
+        // Relaxed: as in `record_loss`.
         self.is_in_doubt.store(true, Ordering::Relaxed);
         self.wake();
     }
 
-    /// Whether the journal has failed, and can't be read to find out which events it has lost.
     pub(crate) fn is_in_doubt(&self) -> bool {
-        // Relaxed: the flag guards no other data.
+        // Relaxed: as in `record_loss`.
         self.is_in_doubt.load(Ordering::Relaxed)
     }
 
-    /// Returns the first sequence that was lost in the journal's failure number `epoch`, counted from 0.
-    /// Returns `None` if no such failure is recorded.
+    /// Returns the first sequence that the journal of this epoch has lost, if it has failed.
     #[inline]
     pub(crate) fn lost_from(&self, epoch: usize) -> Option<Sequence> {
-        // The flag lets a stream that has never failed skip the lock.
-        // Relaxed: whatever must follow a loss, such as a later commit, is ordered after the flag is set.
+        // Relaxed: as in `record_loss`.
         if !self.has_losses.load(Ordering::Relaxed) {
             return None;
         }
@@ -178,14 +171,14 @@ impl Signal {
 
     /// Wakes all waiting threads and tasks, so that they check again.
     pub(crate) fn wake(&self) {
-        self.changed.notify(usize::MAX);
-        // Tasks that wait for the commit of one event don't listen on `changed`.
-        let mut waiters = lock(&self.commit_waiters);
-        if !waiters.tasks.is_empty() {
-            // The new count tells each task that it must register again to go on waiting.
-            waiters.times_emptied += 1;
-            let woken = std::mem::take(&mut waiters.tasks);
-            drop(waiters);
+        self.moved.notify(usize::MAX);
+        let mut commits = lock(&self.commits);
+        if !commits.waiting.is_empty() {
+            // This removes all entries, even of tasks that will go on waiting. The new round tells those
+            // tasks to register again.
+            commits.round += 1;
+            let woken = std::mem::take(&mut commits.waiting);
+            drop(commits);
             for (_, waker) in woken {
                 waker.wake();
             }
@@ -194,13 +187,13 @@ impl Signal {
 
     /// Wakes all waiting threads and tasks, except those that are waiting for the commit of a specific event.
     pub(crate) fn wake_readers(&self) {
-        self.changed.notify(usize::MAX);
+        self.moved.notify(usize::MAX);
     }
 
     /// Waits in a task until `check` returns a value. The task is woken only when the event with this
     /// sequence is committed, or when [`wake`](Self::wake) is called. So `check` must not wait for any other
     /// kind of change.
-    pub(crate) async fn wait_for_commit_async<T>(
+    pub(crate) async fn committed_async<T>(
         &self,
         sequence: Sequence,
         mut check: impl FnMut() -> Option<T>,
@@ -210,7 +203,7 @@ impl Signal {
             if let Some(found) = check() {
                 return Poll::Ready(found);
             }
-            lock(&self.commit_waiters).register(sequence, context.waker(), &mut registration);
+            lock(&self.commits).register(sequence, context.waker(), &mut registration);
             // Check again after registering, so that a commit that happened just before the registration
             // isn't missed.
             check().map_or(Poll::Pending, Poll::Ready)
@@ -220,7 +213,7 @@ impl Signal {
 
     /// Waits until `check` returns a value, or until the deadline.
     pub(crate) fn wait<T>(&self, deadline: Option<Instant>, check: impl FnMut() -> Option<T>) -> Option<T> {
-        wait(&self.changed, deadline, check)
+        wait(&self.moved, deadline, check)
     }
 
     /// Waits until `check` returns a value.
@@ -230,12 +223,12 @@ impl Signal {
 
     /// Waits until a condition holds. Returns false if the deadline passes first.
     pub(crate) fn wait_until(&self, deadline: Option<Instant>, holds: impl FnMut() -> bool) -> bool {
-        wait_until(&self.changed, deadline, holds)
+        wait_until(&self.moved, deadline, holds)
     }
 
     /// Returns a future that completes at the next change.
     pub(crate) fn listen(&self) -> EventListener {
-        self.changed.listen()
+        self.moved.listen()
     }
 
     /// Waits in a task until a condition holds.
@@ -249,7 +242,7 @@ impl Signal {
             if let Some(found) = check() {
                 return found;
             }
-            let listener = self.changed.listen();
+            let listener = self.moved.listen();
             if let Some(found) = check() {
                 return found;
             }

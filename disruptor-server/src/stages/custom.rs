@@ -163,10 +163,8 @@ impl<'a> Kind<'a> for Custom<'a> {
     }
 
     fn build(&self, context: &Context<'_>) -> Recipe {
-        let kind = self.0;
-        let makers_by_kind = &context.environment.custom.0;
-        // The indexing can't panic, because `check` has found `kind` in this map.
-        let make = Arc::clone(&makers_by_kind[kind]);
+        // The index can't panic, because `check` has found this kind in the registry.
+        let make = Arc::clone(&context.environment.custom.0[self.0]);
         Recipe::new(move || Ok(Own(make())))
     }
 

@@ -27,15 +27,14 @@ impl Placement {
         Ok(())
     }
 
-    /// Returns true if each of the stages' `threads` can have its own core. If no cores are listed, this
-    /// counts the machine's cores.
+    /// Returns true if there are enough cores to give each of the stages' `threads` its own. The listed cores
+    /// count, or the machine's if none are listed.
     pub(crate) fn has_cores_for(&self, threads: usize, machine_cores: usize) -> bool {
-        if self.cores.is_empty() {
-            return machine_cores >= threads + OTHER_THREADS;
+        match self.cores.len() {
+            0 => machine_cores >= threads + OTHER_THREADS,
+            // The first listed core is the feeder's.
+            listed => listed > threads,
         }
-        // The first listed core goes to the feeder, the thread that moves entries from the log into the ring.
-        let cores_for_stages = self.cores.len() - 1;
-        cores_for_stages >= threads
     }
 }
 

@@ -9,7 +9,7 @@ use axum::response::Response;
 use disruptor_api::{AtSequence, ResumeChannel, ServicePhase, ServiceStatus, Upgrade};
 use disruptor_service::{CallError, Error};
 
-use super::failure::to_http_error;
+use super::failure::failure;
 use super::wait::{RECOVERY_TIMEOUT, wait_for_change};
 use crate::app::App;
 use crate::http::Shared;
@@ -62,8 +62,7 @@ pub(in crate::http) async fn skip_input(
     Path(pipeline): Path<String>,
     Payload(body): Payload,
 ) -> Result<Response, ApiError> {
-    let sequence = parse::<AtSequence>(&body, AT_SEQUENCE)?.sequence;
-    operate(&app, &pipeline, Action::Skip(sequence)).await
+    operate(&app, &pipeline, Action::Skip(parse::<AtSequence>(&body, AT_SEQUENCE)?.sequence)).await
 }
 
 /// Accept that a service has diverged
@@ -86,8 +85,8 @@ pub(in crate::http) async fn accept_divergence(
     Path(pipeline): Path<String>,
     Payload(body): Payload,
 ) -> Result<Response, ApiError> {
-    let sequence = parse::<AtSequence>(&body, AT_SEQUENCE)?.sequence;
-    operate(&app, &pipeline, Action::AcceptDivergence(sequence)).await
+    operate(&app, &pipeline, Action::AcceptDivergence(parse::<AtSequence>(&body, AT_SEQUENCE)?.sequence))
+        .await
 }
 
 /// Restart a failed service on this server
@@ -149,8 +148,8 @@ pub(in crate::http) async fn upgrade_service(
     Path(pipeline): Path<String>,
     Payload(body): Payload,
 ) -> Result<Response, ApiError> {
-    let version = parse::<Upgrade>(&body, r#"{"version": NUMBER}"#)?.version;
-    operate(&app, &pipeline, Action::Upgrade(version)).await
+    operate(&app, &pipeline, Action::Upgrade(parse::<Upgrade>(&body, r#"{"version": NUMBER}"#)?.version))
+        .await
 }
 
 /// Resume a halted channel of a service
@@ -193,15 +192,15 @@ async fn run_action(app: &App, service: &Arc<ServiceHost>, action: Action) -> Re
     let host = Arc::clone(service);
     let cluster = app.cluster.clone();
     let run = move || match (action, cluster) {
-        // This action lets a service continue although its results differ from the recorded ones. Only a
-        // leader can record that decision, so the cluster may have to make this server the leader first.
+        // Only a leader can accept a divergence, so the cluster may have to make this server lead first.
         (Action::AcceptDivergence(sequence), Some(cluster)) => cluster.accept_divergence(&host, sequence),
         (action, _) => host.backend.operate(action),
     };
-    // An action is neither a call nor a query. Its errors are described like those of a query.
+    // `failure` turns a service's error into a response, and needs the route of a call or a query for that.
+    // An action is neither, so its errors are described like those of a query.
     blocking(run).await?.map_err(|error| match error {
-        Error::Unavailable(error) => to_http_error(service, Route::Query(None), error.into()),
-        Error::Failed(error) => to_http_error(service, Route::Query(None), CallError::Failed(error).into()),
+        Error::Unavailable(error) => failure(service, Route::Query(None), error.into()),
+        Error::Failed(error) => failure(service, Route::Query(None), CallError::Failed(error).into()),
         error => ApiError::new(StatusCode::CONFLICT, error.to_string()),
     })
 }

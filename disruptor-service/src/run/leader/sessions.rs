@@ -30,12 +30,13 @@ pub(crate) struct SessionWriter {
     closing: Option<Receipt>,
     /// The time of the first attempt to log the next closing entries. Only the scheduled calls that were due
     /// by then come before them.
-    first_attempt_at: Option<Instant>,
+    due_since: Option<Instant>,
     /// Acknowledgements for which the log had no room.
-    unlogged_acks: Vec<u8>,
-    /// When `write_acks` last ran.
+    received: Vec<u8>,
+    /// When `write_received` last ran.
     last_acks_write: Option<Instant>,
-    last_round_at: Option<u64>,
+    /// The time of the last round.
+    ran_at: Option<u64>,
 }
 
 impl SessionWriter {
@@ -47,45 +48,45 @@ impl SessionWriter {
         max_sleep: Duration,
     ) -> Result<Duration, Failure> {
         let now = SystemTime::now();
-        self.extend_grace_periods_if_paused(&leading.handle.ports, nanos(now));
+        self.make_up_for_pause(&leading.handle.ports, nanos(now));
         if self.last_acks_write.is_none_or(|at| at.elapsed() >= RECEIVED_INTERVAL) {
             self.last_acks_write = Some(Instant::now());
-            self.write_acks(leading, now);
+            self.write_received(leading, now);
         }
         self.close_due(leading, nanos(now), max_sleep)
     }
 
-    /// A disconnected client has a grace period in which to reconnect. The time since this method last ran
-    /// doesn't count if the process was frozen, the clock was set, or the server accepts no more connections.
-    /// In those cases, this shifts the end of each grace period by that time.
-    fn extend_grace_periods_if_paused(&mut self, ports: &Ports, now: u64) {
-        let last_round = self.last_round_at.unwrap_or(now);
-        self.last_round_at = Some(now);
+    /// Moves the ends of the grace periods by the time since the last round, if that time must not count
+    /// against the clients. That is so if the process was frozen, if the clock was set, or if the server
+    /// accepts no more connections (`is_unreachable`).
+    fn make_up_for_pause(&mut self, ports: &Ports, now: u64) {
+        let last_round = self.ran_at.unwrap_or(now);
+        self.ran_at = Some(now);
         // This is negative if the clock was set back.
         let elapsed = now.wrapping_sub(last_round).cast_signed();
         let was_frozen_or_clock_set = !(0..MAX_PAUSE_NANOS).contains(&elapsed);
-        if was_frozen_or_clock_set || ports.signals.are_grace_periods_paused.get() {
-            lock(&ports.sessions).postpone_grace_periods(elapsed);
+        if was_frozen_or_clock_set || ports.signals.is_unreachable.get() {
+            lock(&ports.sessions).postpone(elapsed);
         }
     }
 
-    /// Logs the clients' acknowledgements of the messages that they have received, while the log has room.
-    fn write_acks<D: Declaration>(&mut self, leading: &Leading<'_, D>, now: SystemTime) {
+    /// Logs the acknowledgements, as far as the log has room.
+    fn write_received<D: Declaration>(&mut self, leading: &Leading<'_, D>, now: SystemTime) {
         let Leading { gate, handle, log } = leading;
         loop {
-            // Take new acknowledgements only once those from an earlier attempt are logged.
-            if self.unlogged_acks.is_empty() {
+            // What the log had no room for last time goes first.
+            if self.received.is_empty() {
                 let max_bytes = log.max_event_bytes().saturating_sub(ENVELOPE_BYTES);
-                self.unlogged_acks = lock(&handle.ports.sessions).take_unlogged_acks(max_bytes);
-                if self.unlogged_acks.is_empty() {
+                self.received = lock(&handle.ports.sessions).take_received(max_bytes);
+                if self.received.is_empty() {
                     return;
                 }
             }
-            if gate.append(Entry::Received(&self.unlogged_acks), now).is_err() {
-                // Keep `unlogged_acks` for the next attempt.
+            if gate.append(Entry::Received(&self.received), now).is_err() {
+                // They stay in `received` for the next attempt.
                 return;
             }
-            self.unlogged_acks.clear();
+            self.received.clear();
         }
     }
 
@@ -106,20 +107,20 @@ impl SessionWriter {
         }
         self.closing = None;
 
-        // A batch must fit into the log's queue, which holds `ring_size` entries.
-        let max_entries = MAX_CLOSED_TOGETHER.min(log.ring_size());
-        let closing_entries = lock(&handle.ports.sessions).begin_closing_due(now, max_entries);
-        if closing_entries.is_empty() {
+        // `due` marks the sessions as closing, and returns their closing entries. A batch must fit into the
+        // log's queue, which holds `ring_size` entries.
+        let due = lock(&handle.ports.sessions).due(now, MAX_CLOSED_TOGETHER.min(log.ring_size()));
+        if due.is_empty() {
             return Ok(time_to_next_deadline(&handle.ports, now, max_sleep));
         }
 
-        // The gate rejects the batch as `Busy` until the scheduled calls that were due by `first_attempt_at`
-        // have finished. Retries reuse `first_attempt_at`, so that later scheduled calls can't delay the
-        // batch forever.
-        let first_attempt_at = *self.first_attempt_at.get_or_insert_with(Instant::now);
-        match gate.close_sessions(&closing_entries, first_attempt_at) {
+        // Scheduled calls that were due by `due_since` go first: until they finish, the gate rejects the
+        // batch as `Busy`. A retry keeps the time of the first attempt, so that later scheduled calls can't
+        // delay the batch forever.
+        let due_since = *self.due_since.get_or_insert_with(Instant::now);
+        match gate.close_sessions(&due, due_since) {
             Ok(receipt) => {
-                self.first_attempt_at = None;
+                self.due_since = None;
                 let closing = self.closing.insert(receipt);
                 Ok(wake_when_processed(leading, closing, max_sleep))
             }
@@ -134,8 +135,8 @@ fn wake_when_processed<D: Declaration>(
     receipt: &Receipt,
     max_sleep: Duration,
 ) -> Duration {
-    let after_entry = receipt.sequence() + 1;
-    leading.wake_after(after_entry, max_sleep)
+    // `wake_after` returns a zero duration if the entry is processed already, and otherwise `None`.
+    leading.wake_after(receipt.sequence() + 1).unwrap_or(max_sleep)
 }
 
 /// Returns the time until the next session must close, but at most `max_sleep`.

@@ -158,9 +158,7 @@ macro_rules! __state_as {
                     id: u64,
                     context: &mut $crate::Context,
                 ) {
-                    // Two traits provide `fire`. The compiler picks `Forward`, which calls `on_timer`, if the
-                    // state has that method with the right signature. Otherwise it picks `Report`, which
-                    // reports the timer as unhandled.
+                    // Calls the state's own `on_timer` if it has one, and otherwise reports the timer.
                     Method(state, <<Stage as Keeps>::State>::on_timer).fire(id, context);
                 }
             }
